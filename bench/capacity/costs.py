@@ -51,8 +51,8 @@ def define_jobs(coordinator: tenure.Coordinator, finished: queue.SimpleQueue[Non
         return range(1 if after is None else after + 1, ITEMS + 1)
 
     return [
-        tenure.job(coordinator, "single", accept_lost_writes=True)(work),
-        tenure.job(coordinator, "loop", each=items, once_per="run", accept_lost_writes=True)(work_on_item),
+        tenure.job(coordinator, "single")(work),
+        tenure.job(coordinator, "loop", each=items, once_per="run")(work_on_item),
     ]
 
 

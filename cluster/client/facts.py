@@ -94,11 +94,7 @@ class CensusCall(Request):
 
 def facts_of(status: NodeStatus, group: GroupFacts | None = None) -> BackendFacts:
     """Return the facts in the status of the node that knows the backend best."""
-    losses = [(since / 1000, until / 1000) for since, until, _ in status["restores"] if until]
-    last_loss = losses[-1] if losses else None
-    return BackendFacts(
-        status["wall_ms"] / 1000, status["grants_in_ms"] / 1000, records_share(status), last_loss, group
-    )
+    return BackendFacts(status["wall_ms"] / 1000, status["grants_in_ms"] / 1000, records_share(status), group)
 
 
 def group_facts(census: Census, leader: NodeStatus | None) -> GroupFacts:

@@ -1,6 +1,5 @@
 """Post each job problem to a chat, once a day until it is fixed, while workers are being killed."""
 
-import math
 import os
 
 from stage import run, sql, three_workers, wait_for
@@ -25,7 +24,7 @@ def work():
     @tenure.job(coordinator, "chat")
     def chat(run, text):
         # Deliver at least once, because a duplicate message is better than a lost one.
-        run.step("post", lambda key: post(CHAT_URL, text), key_ttl=math.inf)
+        run.step("post", lambda key: post(CHAT_URL, text), at_least_once=True)
 
     # In production, every=60 is enough.
     @tenure.scheduled(coordinator, "watch", every=0.5, timeout=30)

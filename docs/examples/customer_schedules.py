@@ -1,6 +1,5 @@
 """Send reports on schedules that customers edit at run time, while workers are being killed."""
 
-import math
 import os
 import time
 from datetime import datetime, timezone
@@ -44,7 +43,7 @@ def work():
 
     @tenure.job(coordinator, "report")
     def report(run, customer, due):
-        run.step("send", lambda key: send_report(customer, due, key), key_ttl=math.inf)
+        run.step("send", lambda key: send_report(customer, due, key), at_least_once=True)
 
     # In production, every=60 is enough.
     @tenure.scheduled(coordinator, "due-reports", every=0.2)

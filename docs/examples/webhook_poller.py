@@ -3,7 +3,6 @@
 One receiver always responds with 404, so its webhook fails permanently.
 """
 
-import math
 import os
 import threading
 import time
@@ -42,7 +41,7 @@ def work():
         for url in sql("SELECT url FROM webhooks WHERE id = ? AND NOT sent", pk):
             (body,) = sql("SELECT body FROM webhooks WHERE id = ?", pk)
             # Deliver at least once, always with the same idempotency key, so that the receiver can drop duplicates.
-            run.step("post", lambda key, url=url, body=body: post(url, body, key), key_ttl=math.inf)
+            run.step("post", lambda key, url=url, body=body: post(url, body, key), at_least_once=True)
             sql("UPDATE webhooks SET sent = 1 WHERE id = ?", pk)
 
     @tenure.scheduled(coordinator, "outbox", every=1)

@@ -5,9 +5,11 @@ The jobs package is imported on first use, so that applications without jobs do 
 
 from __future__ import annotations
 
+import contextlib
 from typing import TYPE_CHECKING, Final
 
 from tenure.core.coordinator import AnyCoordinator, AsyncBaseCoordinator, BaseCoordinator
+from tenure.core.errors import Unavailable
 from tenure.core.limits import JOB_REGISTRATIONS
 from tenure.core.problems import Problem
 from tenure.core.runtime.steps import settled, without_loop
@@ -18,11 +20,20 @@ if TYPE_CHECKING:
     from tenure.jobs.admin import AsyncJobs, Jobs
 
 
+async def _has_losses(coordinator: AnyCoordinator) -> bool:
+    """An incident is a problem even without jobs, because their registrations may be among the lost writes."""
+    backend = coordinator._backend
+    if (known := backend.known_losses()) is None:
+        with contextlib.suppress(Unavailable):
+            known = await settled(coordinator._run(backend.losses(backend.timeout_s)))
+    return bool(known)
+
+
 async def _job_problems(coordinator: AnyCoordinator) -> list[Problem]:
     backend = coordinator._backend
     first_page = backend.records(JOB_REGISTRATIONS.encode(), None, backend.timeout_s)
     registered, more = await settled(coordinator._run(first_page))
-    if not any(registered) and more is None:
+    if not any(registered) and more is None and not await _has_losses(coordinator):
         return []
     from tenure.jobs.admin import job_problems
 

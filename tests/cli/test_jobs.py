@@ -146,22 +146,6 @@ def test_possible_duplicates_are_listed_until_dismissed(tenure_coordinator: tenu
     jobs("list cli-duplicate")
 
 
-def test_run_in_restored_copy_is_suspect_until_cleared(tmp_path: Path, jobs: Command) -> None:
-    url = f"sqlite:///{tmp_path}/copy.db"
-    assert "must include a time zone" in jobs("declare-restore --since 2026-01-01T02:00", 2, url)
-    assert "ISO 8601" in jobs("declare-restore --since yesterday", 2, url)
-    with tenure.connect(url) as coordinator:
-        job = tenure.job(coordinator, "mail")(lambda run: run.step("send", str))
-        job.submit("a")
-        declared = jobs("declare-restore --since 2020-01-01T02:00:00Z --copy --json", 0, url)
-        assert declared == {"since": "2020-01-01T02:00:00+00:00", "copy": True}
-        assert job.run("a").state == "failed"
-        assert "failed (suspect)" in jobs("list", 1, url)
-        assert "--clear-suspect" in jobs("show mail a", 0, url)
-        jobs("retry mail --suspect --clear-suspect", 0, url)
-        assert job.run("a").state == "done"
-
-
 class Terminal(io.StringIO):
     def isatty(self) -> bool:
         return True
@@ -366,16 +350,6 @@ def test_loop_shows_the_outcomes_of_its_items(tmp_path: Path, jobs: Command) -> 
     assert "--item ITEM" in jobs("show billing 7", 2, url)
     jobs(f'cancel billing {loop}:["eu",0] {loop}:["us",0]', 0, url)
     assert "completed (1 done, 2 cancelled)" in jobs("show billing", 0, url)
-
-
-def test_show_does_not_claim_that_a_suspect_call_was_sent(tmp_path: Path, jobs: Command) -> None:
-    url = f"sqlite:///{tmp_path}/suspect.db"
-    with tenure.connect(url) as coordinator:
-        job = tenure.job(coordinator, "mail")(lambda run: run.step("send", str))
-        job.submit("a")
-        coordinator.jobs.declare_restore()
-        assert job.run("a").state == "in_doubt"
-    assert "never, or after " in jobs("show mail a", 0, url)
 
 
 @pytest.mark.quick

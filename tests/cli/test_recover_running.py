@@ -37,7 +37,7 @@ def check_recovered(application: tenure.Coordinator, token: int, value: bytes | 
     assert lease.token > token
     record = application.records.get("key")
     assert (record and record.value) == value
-    eventually(lambda: "writes_lost" in [each.kind for each in application.problems()], WITHIN_S)
+    eventually(lambda: "incident" in [each.kind for each in application.problems()], WITHIN_S)
     lease.release()
 
 

@@ -59,9 +59,9 @@ RUN = r.StoredRun(
     error="ValueError: why",
     traceback=FAILURE.traceback,
     failures=[FAILURE],
-    origin=r.Origin(True, True, 1000, True, 900, True, 1.25, f"00-{1:032x}-{2:016x}-01", True),
+    origin=r.Origin(True, True, 1000, True, 900, True, 1.25, 1.75, f"00-{1:032x}-{2:016x}-01", True),
     execution=r.Execution(2.5, 7.5, "host:1", 7, has_hung=True),
-    loss=r.LossCheck(3, 2.0, 3.5, copied=True),
+    first_revision=3,
     loop=r.LoopProgress(
         "item",
         4,
@@ -79,7 +79,7 @@ RUN = r.StoredRun(
     trimmed=True,
 )
 # A real run never has all of these fields at once.
-RUN = replace(RUN, wake_at=ITEM.wake_at, seen=ITEM.seen, work=ITEM.work, item=ITEM.item)
+RUN = replace(RUN, wake_at=ITEM.wake_at, seen=ITEM.seen, work=replace(ITEM.work, held=True), item=ITEM.item)
 SUMMARY = r.Summary("night", "failed", 10.5, 2.5, 1000, "host:1", 7, 4, "ValueError: why", 2, 1)
 SAMPLES: list[Stored] = [
     RUN,
@@ -96,18 +96,17 @@ SAMPLES: list[Stored] = [
         2,
         "beat",
         ["invoices"],
-        True,
         90.0,
         30.0,
         "item",
     ),
-    r.Control([r.Pause(100, 200), r.Pause(900)], 2, 3000, ["night"], [100]),
+    r.Control([r.Pause(100, 200), r.Pause(900)], 2, 3000, ["night"], [100], 4.5),
     r.Cursor(1000, 2000, 3000, "night", [r.Skip(100, 200, "paused")]),
     r.JobHistory([SUMMARY], r.Streak(2, FAILURE, r.Failure(10.5, "again"), over=True), 11.5),
     r.Swept(12.5, 2.5),
     r.RetryPause(12.5, 10, 1),
     r.WorkerRecord(OWNER, "host:1", {"billing": 2}, 77, {"mail": 20}),
-    r.DeclaredLosses([r.DeclaredLoss(1.5, 2.5, copy=True, first_version=3)]),
+    r.IncidentLog([3], 3.5, r.LostPeriod(0.5, 4.5, 4, 5.5, copy=True), [r.LostPeriod(1.5, 2.5, 3, 3.5, copy=True)]),
 ]
 
 

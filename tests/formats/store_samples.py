@@ -65,7 +65,7 @@ BODIES: list[b.Body] = [
         timeline="2",
         created=0.5,
         durability="replicated",
-        incidents=(b.Incident("e1", "e0", LOSS, "unproven", "0/16"),),
+        incidents=(b.PossibleLoss("e1", "e0", LOSS, "unproven", "0/16"),),
         losses=(LOSS,),
     ),
     b.PriorityBody(until=102.5, pause=0.25),

@@ -6,6 +6,7 @@ import copy
 import dataclasses
 import json
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -90,10 +91,13 @@ def test_keys_and_notifications_do_not_change(tenure_local: tenure.Coordinator) 
     assert keys.run_lease_name(records.StoredRun("night", "b1", 1.5, 2, job="billing")) == "job/billing/night"
     assert keys.run_lease_name(ITEM) == "job/billing/.item/e0082d0bd77dbc711aad0803a9f90727"
     assert keys.worker_key("job/.worker/0a") == "job/worker/0a"
-    assert [*keys.FOLDERS.values(), keys.DECLARED] == [
-        f"job/{each}" for each in ("about/", "control/", "cursor/", "history/", "swept/", "slowed/", "control/.losses")
+    assert [*keys.FOLDERS.values(), keys.INCIDENTS] == [
+        f"job/{each}"
+        for each in ("about/", "control/", "cursor/", "history/", "swept/", "slowed/", "control/.incidents")
     ]
     assert queues.position_of(ITEM, 9.0) == ("open/in_doubt/billing/item/", 9_500_000, 2, "billing/item")
+    held = replace(ITEM, state="ready", work=replace(ITEM.work, held=True))
+    assert queues.position_of(held, 9.0) == ("open/ready/billing/item/", 2**52 + 1_500_000, 2, "billing/item")
     message = Message("cancel", "job/run/billing/night")
     assert str(message) == "cancel,job/run/billing/night"
     assert Message.parse(f"{message},later") == message

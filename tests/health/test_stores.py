@@ -5,16 +5,13 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-import pytest
-
 import tenure
-from tenure.health import backend
 from tests.cli.test_any_address import run
 from tests.health.support import await_problems
 from tests.stores.support_servers import Redis
 
 
-def test_an_outage_is_followed_by_a_report_of_lost_writes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_outage_is_followed_by_an_incident(tmp_path: Path) -> None:
     with Redis().running() as server:
         url = f"{server.url}?grace=2"
         run(tmp_path, f"init --connect {url}")
@@ -25,9 +22,9 @@ def test_an_outage_is_followed_by_a_report_of_lost_writes(tmp_path: Path, monkey
             await_problems(coordinator, ("redis", "unreachable"))
             assert "redis: unreachable" in run(tmp_path, f"health --connect {url} --timeout 0.2", 1)
             server.start()
-            await_problems(coordinator, ("redis", "writes_lost"))
-            assert "redis: writes_lost" in run(tmp_path, f"health --connect {url}", 1)
-            monkeypatch.setattr(backend, "LOSS_REPORTED_S", 0.0)
+            await_problems(coordinator, ("redis", "incident"))
+            assert "redis: incident" in run(tmp_path, f"health --connect {url}", 1)
+            run(tmp_path, f"incident --restored-to 2020-01-01T00:00:00Z --yes --connect {url}")
             await_problems(coordinator)
 
 

@@ -66,22 +66,23 @@ async def async_invoice(run: Any) -> None:
     await run.step("invoice", lambda key: sync_to_async(add)(run.id), connection=connection)
 
 
-@job("plain", accept_lost_writes=True)
+@job("plain")
 def plain(run: Any) -> None:
-    run.step("invoice", lambda key: add(run.id))
+    run.step("invoice", lambda key: add(run.id), at_least_once=True)
 
 
-@job("surrounded", accept_lost_writes=True)
+@job("surrounded")
 @transaction.atomic  # type: ignore[untyped-decorator]  # Django has no type hints
 def surrounded(run: Any, passes_connection: bool) -> None:
-    run.step("invoice", lambda key: add(run.id), connection=connection if passes_connection else None)
+    options = {"connection": connection} if passes_connection else {"at_least_once": True}
+    run.step("invoice", lambda key: add(run.id), **options)
 
 
-@job("left-open", accept_lost_writes=True)
+@job("left-open")
 async def left_open(run: Any) -> None:
     block = transaction.atomic()
     try:
-        await run.step("invoice", lambda key: sync_to_async(block.__enter__)())
+        await run.step("invoice", lambda key: sync_to_async(block.__enter__)(), at_least_once=True)
     finally:
         await sync_to_async(block.__exit__)(None, None, None)
 

@@ -69,7 +69,6 @@ JOBS = """
 from tenure.integrations.django import job, scheduled
 
 job("mail")(print)
-job("cache", accept_lost_writes=True)(print)
 scheduled("report", every=60)(print)
 """
 
@@ -82,21 +81,19 @@ def check_deployment(project: Path, url: str, jobs: str = JOBS) -> str:
         return servers.run("python manage.py check --deploy --tag tenure")
 
 
-def test_deployment_check_names_the_jobs_that_do_not_accept_lost_writes(project: Path) -> None:
+def test_deployment_check_names_the_jobs_whose_steps_may_be_refused(project: Path) -> None:
     with Redis().running() as server:
         printed = check_deployment(project, server.url)
     assert "(tenure.W003) The store (redis) may lose writes" in printed
     assert "Check these jobs: mail." in printed
 
 
-def test_deployment_check_follows_the_settings_of_postgresql(project: Path) -> None:
-    with DurablePostgres().running() as server:
+def test_deployment_check_accepts_postgresql_even_if_it_may_lose_writes(project: Path) -> None:
+    with DurablePostgres().running() as server, server.setting("synchronous_commit", "off"):
         assert "no issues" in check_deployment(project, server.url)
-        with server.setting("synchronous_commit", "off"):
-            assert "tenure.W003" in check_deployment(project, server.url)
 
 
-def test_deployment_check_needs_the_store_only_for_jobs_that_do_not_accept_lost_writes(project: Path) -> None:
+def test_deployment_check_needs_the_store_only_for_jobs_with_steps(project: Path) -> None:
     url = f"redis://127.0.0.1:{free_ports(1)[0]}"
     assert "tenure.I001" in check_deployment(project, url)
     assert "no issues" in check_deployment(project, url, JOBS.replace('job("mail")(print)', ""))

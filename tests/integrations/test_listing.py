@@ -12,6 +12,7 @@ import tenure
 from tenure.integrations import _listing
 from tenure.integrations._listing import SchedulerEntry, SchedulerListing
 from tests.support import eventually
+from tests.support.losses import declare_restore
 
 pytestmark = pytest.mark.quick
 
@@ -49,7 +50,7 @@ def test_run_request_from_before_lost_writes_is_skipped_but_later_one_runs(beat:
     beat.entries[0] = entry._replace(run=None)
     beat.settle()
     beat.jobs.run_now("report")
-    beat.jobs.declare_restore()
+    declare_restore(beat.jobs)
     # Pausing and resuming rewrites the record, including the old request, after the restore.
     beat.jobs.pause("report")
     beat.jobs.resume("report")

@@ -36,7 +36,8 @@ def append(name: str, line: str) -> None:
 
 def bill(run: Run, tenant: str) -> None:
     run.step("charge", lambda key: append("charges", f"{tenant} {key}"), key_ttl=3600)
-    run.step("mail", lambda key: append("mails", f"{tenant} {key}"))
+    # Redis refuses a step without a key, so this one has a key that expires at once.
+    run.step("mail", lambda key: append("mails", f"{tenant} {key}"), key_ttl=0.001)
 
 
 coordinator = tenure.connect(sys.argv[1])
@@ -47,6 +48,5 @@ job = tenure.job(
     once_per="run",
     lease_time=1,
     backoff=(0.01, 0.1),
-    accept_lost_writes=True,
 )
 tenure.serve(coordinator, job(bill))

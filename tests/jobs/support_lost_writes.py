@@ -11,6 +11,7 @@ from typing import Any
 
 import tenure
 from tenure.jobs import Job, Run, RunState
+from tenure.jobs.states import HELD
 from tests.jobs.support_jobs import DAY, pages
 from tests.support import eventually
 
@@ -40,7 +41,7 @@ class Shop:
     """The sample application's jobs and the fake services that count their calls. It outlives any coordinator.
 
     Args:
-        no_key: the ``key_ttl`` for steps whose service does not support idempotency keys. A store that may lose writes
+        no_key: the ``key_ttl`` for steps whose service does not support idempotency keys. Redis
             rejects 0, so those tests pass a tiny value, which has the same effect after a loss.
 
     Attributes:
@@ -60,14 +61,14 @@ class Shop:
         self.times: list[datetime] = []
 
     def _function(self, name: str) -> Callable[..., None]:
-        key_ttl = DAY if name.startswith("keyed") else 0 if name == "accepting" else self._no_key
+        key_ttl = DAY if name.startswith("keyed") else self._no_key
 
         def step(run: Run, step: str, what: object) -> None:
             def call(key: str) -> None:
                 self._keys.setdefault((name, run.id, what), set()).add(key)
                 self.calls[name, run.id, what] += 1
 
-            run.step(step, call, key_ttl=key_ttl)
+            run.step(step, call, key_ttl=key_ttl, at_least_once=name == "accepting")
 
         def function(run: Run, item: int | None = None) -> None:
             step(run, "first", item or "first")
@@ -82,7 +83,7 @@ class Shop:
     def working(self, target: Any) -> Iterator[None]:
         """Run one worker with all the jobs during the block."""
         timing: dict[str, Any] = {"every": EVERY_S, "catch_up": "all"}
-        options: dict[str, dict[str, Any]] = {name: {} for name in PLAIN} | {"accepting": {"accept_lost_writes": True}}
+        options: dict[str, dict[str, Any]] = {name: {} for name in PLAIN}
         options |= {name: {"each": pages(ITEMS), "once_per": "run"} for name in LOOPS} | dict.fromkeys(
             SCHEDULED, timing
         )
@@ -103,8 +104,13 @@ class Shop:
         for name in names:
             until(lambda name=name: self._jobs[name].submit(id) or True, "the run is submitted")  # type: ignore[misc]  # a lambda's default
 
+    def delay(self) -> None:
+        """Submit a run that is not due until ``check_finished`` starts it."""
+        until(lambda: self._jobs["unkeyed"].submit("delayed", delay=DAY) or True, "the delayed run is submitted")
+
     def open_runs(self) -> None:
         """Leave two runs unfinished until ``resume``: ``half`` after its first step, and ``new`` before it."""
+        self.delay()
         self._halfway = True
         self.submit("half", PLAIN)
         until(lambda: all(self.calls[name, "half", "first"] for name in PLAIN), "the first steps are done")
@@ -138,11 +144,20 @@ class Shop:
     # Inspecting the results.
 
     def runs(self) -> list[RunState]:
-        return list(self.coordinator.jobs.runs())
+        return [run for run in self.coordinator.jobs.runs() if run.state != "scheduled"]
 
     def stuck(self) -> list[RunState]:
-        """Wait until the workers can make no more progress, and return the runs that need an operator."""
+        """Wait until the workers can make no more progress, and return the runs that are in doubt or have failed."""
         self.await_next_time()
+        return self._settled(lambda run: run.state in ("failed", "in_doubt"))
+
+    def held(self) -> set[str]:
+        """Wait until an incident has stopped all that it will stop, and return the jobs whose runs it holds."""
+        until(self.coordinator.jobs.incident, "an incident is open")
+        runs = self._settled(lambda run: run.state == "in_doubt" or (run.state, run.error) == ("ready", HELD))
+        return {run.job for run in runs if run.job not in SCHEDULED and run.job != "schedule"}
+
+    def _settled(self, waits: Callable[[RunState], bool]) -> list[RunState]:
         found: list[RunState] = []
 
         def settled() -> bool:
@@ -150,7 +165,7 @@ class Shop:
             # finishes.
             for _ in range(2):
                 found[:] = self.runs()
-                if any(run.state not in ("failed", "in_doubt") for run in found):
+                if not all(map(waits, found)):
                     return False
             return True
 
@@ -170,10 +185,11 @@ class Shop:
     def check_finished(self) -> None:
         """Assert that all work is done without unsafe duplicates, and that a new run completes without an operator."""
         self.submit("later")
+        until(self.coordinator.ready, "the store grants leases")
+        self.coordinator.jobs.retry("unkeyed", "delayed")
         assert self.stuck() == []
-        until(
-            lambda: all(each.kind == "writes_lost" for each in self.coordinator.jobs.problems()), "no job has a problem"
-        )
+        until(lambda: not self.coordinator.jobs.problems(), "there is no problem")
+        assert self.coordinator.jobs.run("unkeyed", "delayed").state == "done"
         for id in self._submitted:
             assert all(self.calls[name, id, step] for name in PLAIN for step in ("first", "second")), id
             assert id == "half" or all(self.calls[name, id, item] for name in LOOPS for item in ITEMS), id

@@ -11,7 +11,7 @@ import tenure
 from tenure.jobs import Run
 from tenure.jobs.storage import JobStorage
 from tenure.testing import FakeCoordinator, JobDriver
-from tests.jobs.support_jobs import DAY, only, pages, states, stepping
+from tests.jobs.support_jobs import DAY, only, pages, states
 from tests.support import eventually
 
 pytestmark = pytest.mark.quick
@@ -50,20 +50,6 @@ def test_retry_starts_a_delayed_run_and_cancel_ends_it(tenure_local: tenure.Coor
     tenure_local.jobs.retry("job", "a")
     tenure_local.jobs.cancel("job", "b")
     assert [job.run(id).state for id in "ab"] == ["done", "cancelled"]
-
-
-@pytest.mark.parametrize(
-    ("delay", "copy", "state"), [(200, False, "done"), (50, False, "in_doubt"), (200, True, "failed")]
-)
-def test_restore_affects_only_due_delayed_runs_but_copy_affects_all(
-    tenure_fake: FakeCoordinator, delay: int, copy: bool, state: str
-) -> None:
-    job = stepping(tenure_fake, str)
-    job.submit("a", delay=delay)
-    tenure_fake.clock.advance(100)
-    tenure_fake.jobs.declare_restore(copy=copy)
-    tenure_fake.clock.advance(101)
-    assert job.run("a").state == state
 
 
 def test_worker_whose_clock_is_behind_does_not_start_a_delayed_run(

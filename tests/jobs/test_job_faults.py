@@ -491,31 +491,9 @@ def test_scheduled_run_is_not_left_open_if_the_cursor_could_not_follow(
 def test_step_without_keys_is_refused_on_a_store_that_may_lose_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     with plain() as coordinator:
         monkeypatch.setattr(coordinator._backend, "promises", replace(coordinator.promises, records="may_lose_writes"))
-        assert "accept_lost_writes" in str(stepping(coordinator, kill).run("a").error)
+        assert "at_least_once" in str(stepping(coordinator, kill).run("a").error)
         assert stepping(coordinator, str, key_ttl=DAY).run("b").state == "done"
-        accepts = tenure.job(coordinator, "job", accept_lost_writes=True)(lambda run: run.step("mail", str))
-        assert accepts.run("c").state == "done"
-
-
-def test_step_without_keys_is_retried_while_a_durable_store_may_lose_writes(monkeypatch: pytest.MonkeyPatch) -> None:
-    with plain() as coordinator:
-        assert stepping(coordinator, str).run("a").state == "done"
-        with monkeypatch.context() as patch:
-            patch.setattr(coordinator._backend, "promises", replace(coordinator.promises, records="may_lose_writes"))
-            assert stepping(coordinator, kill).run("b").state == "waiting"
-        assert stepping(coordinator, str).run("b").state == "done"
-
-
-def test_worker_that_starts_while_a_durable_store_may_lose_writes_retries_too(monkeypatch: pytest.MonkeyPatch) -> None:
-    with FakeCoordinator() as coordinator:
-        JobDriver(stepping(coordinator, str), raise_errors=False).__exit__(None, None, None)
-        # Simulate a new process, which only knows what is in the store.
-        JobStorage(coordinator).shared.was_durable = False
-        monkeypatch.setattr(coordinator._backend, "promises", replace(coordinator.promises, records="may_lose_writes"))
-        with JobDriver(
-            tenure.job(coordinator, "job")(lambda run: run.step("mail", kill)), raise_errors=False
-        ) as driver:
-            assert driver.run("a").state == "waiting"
+        assert stepping(coordinator, str, at_least_once=True).run("c").state == "done"
 
 
 def test_id_is_forgotten_after_its_retention_unless_an_open_run_needs_it(tenure_fake: FakeCoordinator) -> None:

@@ -131,7 +131,7 @@ def test_transactions_that_fill_a_shared_pool_are_named_as_the_cause() -> None:
         tenure.connect(f"{server.url}?grace=0") as operator,
     ):
 
-        @tenure.job(coordinator, "job", lease_time=2, accept_lost_writes=True, backoff=(600, 600), late_after=0.001)
+        @tenure.job(coordinator, "job", lease_time=2, backoff=(600, 600), late_after=0.001)
         def job(run: Run) -> None:
             def outlast_the_lease(key: str) -> None:
                 if run.attempt <= 2:

@@ -31,6 +31,7 @@ from tests.jobs.test_job_transactions import kind as kind
 from tests.jobs.test_job_transactions import server as server
 from tests.jobs.test_job_transactions import shop as shop
 from tests.jobs.test_job_transactions import store as store
+from tests.support.losses import open_incident
 
 
 def submit(shop: Shop, job: Any, id: str, method: str = "commit", **options: Any) -> None:
@@ -223,15 +224,16 @@ def test_unreadable_outbox_row_is_reported_and_does_not_block_others(
     assert len(shop.query("SELECT id FROM tenure_outbox")) == 1
 
 
-def test_run_is_suspect_if_its_row_is_older_than_a_possible_loss(shop: Shop, store: tenure.Coordinator) -> None:
+def test_run_is_affected_if_its_row_is_older_than_the_incident(shop: Shop, store: tenure.Coordinator) -> None:
     job = crediting(shop, store)
     submit(shop, job, "before")
-    submit(shop, job, "not due yet", delay=DAY)
-    store.jobs.declare_restore()
+    open_incident(store, copy=True)
     submit(shop, job, "after")
     move(store)
-    assert [run.id for run in store.jobs.runs("job") if run.suspect_since] == ["before"]
-    assert job.run("before").state == "done"
+    assert [job.run(id).state for id in ("before", "after")] == ["ready", "done"]
+    submit(shop, job, "in the outbox")
+    store.jobs.answer_incident("copy")
+    assert [store.jobs.run("job", id).state for id in ("before", "in the outbox")] == ["cancelled"] * 2
 
 
 def test_submit_is_refused_on_another_database_and_leaves_the_transaction_intact(

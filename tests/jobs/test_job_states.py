@@ -8,9 +8,8 @@ from typing import Any, get_args
 
 import pytest
 
-from tenure.core.backend import Loss
 from tenure.jobs import states
-from tenure.jobs.records import Execution, Intent, LossCheck, Origin, Owner, Resolution, State, Step, StoredRun, Work
+from tenure.jobs.records import Execution, Intent, Origin, Owner, Resolution, State, Step, StoredRun, Work
 from tenure.jobs.states import Event, RetryPolicy, Transition
 
 pytestmark = pytest.mark.quick
@@ -28,6 +27,7 @@ EVENTS: dict[Event, Callable[[StoredRun], Transition]] = {
     "marked_in_doubt": lambda run: states.marked_in_doubt(run, "error"),
     "postponed": lambda run: states.postponed(run, "reason", NOW + 1),
     "handed_back": states.handed_back,
+    "held": states.held,
     "abandoned": states.abandoned,
     "resolved": lambda run: states.resolved(run, [Resolution(True, "operator", NOW)]) or pytest.fail("must resume"),
     "retried": states.retried,
@@ -48,6 +48,7 @@ rejected        -            -            failed/2     -            failed/2    
 marked_in_doubt -            -            in_doubt/1   -            in_doubt/1   -            -     -
 postponed       -            -            waiting/1    -            waiting/1    -            -     -
 handed_back     -            -            ready/1      -            ready/1      -            -     -
+held            -            -            ready/1      -            ready/1      -            -     -
 abandoned       -            -            ready/2      -            ready/2      -            -     -
 resolved        -            -            -            ready/2      ready/0      ready/0      -     -
 retried         ready/0      ready/0      ready/0      ready/0      ready/0      ready/0      -     -
@@ -156,21 +157,3 @@ def test_finished_step_counts_as_progress() -> None:
     run.work = Work(attempts=2, deaths=2, failing_since=1.0)
     states.progressed(run)
     assert (run.state, run.work.attempts, run.work.deaths, run.work.failing_since) == ("running", 1, 0, None)
-
-
-def test_loss_marks_only_runs_that_were_open_or_due_and_never_moves_the_mark() -> None:
-    first, second = Loss(100.0, 200.0, 50), Loss(300.0, 400.0, 60)
-    runs = [
-        run_in("ready", loss=LossCheck(49), revision=49),
-        run_in("ready", loss=LossCheck(49), revision=49, updated=150.0),
-        run_in("ready", loss=LossCheck(50), revision=50),
-        run_in("ready", loss=LossCheck(70), revision=70, origin=Origin(due_ms=120_000)),
-        run_in("ready", loss=LossCheck(70), revision=70),
-        run_in("done", loss=LossCheck(49), revision=49),
-    ]
-    for run in runs:
-        states.mark_suspect(run, [first, second])
-    assert [run.loss.suspect_since for run in runs] == [100.0, 150.0, 300.0, 120.0, None, None]
-    states.clear_suspect(runs[0])
-    states.mark_suspect(runs[0], [first, second])
-    assert runs[0].loss.suspect_since is None

@@ -80,7 +80,7 @@ def test_schedule_resumes_after_postgresql_has_refused_its_role(
     assert ran == sorted(set(ran))
 
 
-def test_worker_warns_at_the_start_about_jobs_that_do_not_accept_lost_writes(caplog: pytest.LogCaptureFixture) -> None:
+def test_worker_warns_at_the_start_if_the_store_may_lose_writes(caplog: pytest.LogCaptureFixture) -> None:
     with Redis().running() as server, contextlib.ExitStack() as stack:
         redis, local = (
             stack.enter_context(tenure.connect(f"{server.url}?grace=0.5")),
@@ -88,7 +88,6 @@ def test_worker_warns_at_the_start_about_jobs_that_do_not_accept_lost_writes(cap
         )
         for coordinator, job in (
             (local, tenure.job(local, "durable")(print)),
-            (redis, tenure.job(redis, "accepts", accept_lost_writes=True)(print)),
             (redis, tenure.scheduled(redis, "schedule", cron=NEVER)(print)),
             (redis, tenure.job(redis, "strict")(print)),
         ):
@@ -97,4 +96,4 @@ def test_worker_warns_at_the_start_about_jobs_that_do_not_accept_lost_writes(cap
         eventually(lambda: "job.may_lose_writes" in caplog.text, PATIENCE_S)
     (warning,) = [record.message for record in caplog.records if record.message.startswith("job.may_lose_writes")]
     assert warning.startswith("job.may_lose_writes name=strict store=redis")
-    assert "accept_lost_writes=True" in warning
+    assert "at_least_once" in warning

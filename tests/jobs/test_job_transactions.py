@@ -7,6 +7,7 @@ import itertools
 import re
 import threading
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
@@ -21,6 +22,7 @@ from tenure.jobs.transactions import databases, step_table
 from tenure.testing import Crash, FakeCoordinator, JobDriver, every_crash
 from tests.jobs.support_jobs import QUICK, Killed, crash, kill, pages, stored, sweep_unconditionally
 from tests.jobs.support_transactions import POSTGRESQL, SQLITE, Shop, awaited
+from tests.support.losses import declare_restore
 from tests.support.postgres import running_postgres
 
 PATIENCE_S = 60.0
@@ -353,7 +355,7 @@ def test_step_writes_once_after_a_loss_of_writes(shop: Shop, fake: FakeCoordinat
     if record == "is lost":
         without_loop(JobStorage(fake).discard(stored(fake).key, stored(fake).revision))
     fake.clock.advance(1)
-    fake.jobs.declare_restore()
+    declare_restore(fake.jobs)
     assert crediting(shop, fake).run("a").state == "done"
     assert shop.credits == ["a"]
 
@@ -363,7 +365,7 @@ def test_later_loop_does_not_repeat_the_commit_of_a_cancelled_item(
     shop: Shop, fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # A store that may lose writes would trust the row for that reason.
-    monkeypatch.setattr(JobStorage, "may_lose_writes", lambda self: False)
+    monkeypatch.setattr(fake._backend, "promises", replace(fake.promises, records="durable"))
     job = crediting(shop, fake, each=pages([1]), once_per="item")
     definition_of(job).probe = lambda when, step: when == "after" and kill()
     crash(job)
@@ -375,7 +377,7 @@ def test_later_loop_does_not_repeat_the_commit_of_a_cancelled_item(
 @kinds("sqlite")
 def test_id_runs_again_after_its_retention(shop: Shop, fake: FakeCoordinator) -> None:
     job = crediting(shop, fake, retention=60)
-    fake.jobs.declare_restore()
+    declare_restore(fake.jobs)
     assert job.run("a").state == "done"
     fake.clock.advance(61)
     without_loop(sweep_unconditionally(definition_of(job), JobStorage(fake)))

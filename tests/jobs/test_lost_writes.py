@@ -1,7 +1,8 @@
-"""Tests how runs behave after a declared restore. See ``test_lost_writes_servers.py`` for automatic detection."""
+"""Tests how runs behave during and after an incident. See ``test_lost_writes_servers.py`` for automatic detection."""
 
 from __future__ import annotations
 
+import contextlib
 from datetime import datetime, timezone
 from typing import Any
 
@@ -9,13 +10,16 @@ import pytest
 
 import tenure
 from tenure.core.backend import Write
+from tenure.core.errors import VersionConflictError
 from tenure.core.runtime.steps import without_loop
 from tenure.jobs import NotDone, Run
+from tenure.jobs.states import HELD
 from tenure.jobs.storage import JobStorage, queues
 from tenure.jobs.storage.encoding import decode_run
 from tenure.testing import Crash, FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import DAY, Service, only, pages, states, stepping
 from tests.jobs.support_schedules import KINDS, NEVER, PERIOD, Timeline, outcomes, periodic, problem_ids
+from tests.support.losses import open_incident
 
 pytestmark = [pytest.mark.quick, pytest.mark.shows("K13")]
 
@@ -30,7 +34,7 @@ class Backup:
         self._fake, self._records = fake, dict(fake.records.list("job/"))
         self.taken = datetime.fromtimestamp(round(JobStorage(fake).now(), 3), timezone.utc)
 
-    def restore(self, **options: Any) -> None:
+    def put_back(self) -> None:
         fake = self._fake
         fake.clock.advance(1)
         for key, _ in list(fake.records.list("job/")):
@@ -38,8 +42,16 @@ class Backup:
         for key, record in self._records.items():
             position = queues.position_of(decode_run(key, record), 0.0) if key.startswith(RUNS) else None
             without_loop(JobStorage(fake)._write(Write(key.encode(), record.value, None, None, position=position)))
-        fake.jobs.declare_restore(**{"since": self.taken, **options})
-        fake.clock.advance(1)
+
+    def restore(self, *, answer: bool = True, copy: bool = False) -> None:
+        self.put_back()
+        open_incident(self._fake, self.taken.timestamp(), copy=copy)
+        if answer:
+            self.answer()
+        self._fake.clock.advance(1)
+
+    def answer(self) -> None:
+        self._fake.jobs.answer_incident("restored", restored_to=self.taken)
 
 
 def work(job: tenure.jobs.Job, seconds: float = 0) -> None:
@@ -84,7 +96,7 @@ def test_key_counts_from_an_intent_that_is_older_than_the_backup(tenure_fake: Fa
     assert (only(tenure_fake).state, len(calls)) == ("in_doubt", 1)
 
 
-@pytest.mark.parametrize("command", ["resolve as done", "resolve as not done", "clear_suspect"])
+@pytest.mark.parametrize("command", ["resolve as done", "resolve as not done"])
 def test_steps_without_a_key_wait_for_an_operator(tenure_fake: FakeCoordinator, command: str) -> None:
     service, jobs = Service(), tenure_fake.jobs
 
@@ -99,31 +111,26 @@ def test_steps_without_a_key_wait_for_an_operator(tenure_fake: FakeCoordinator, 
     work(job, DAY)
     run = only(tenure_fake)
     assert run.doubt is not None
-    assert (run.suspect_since, run.doubt.sent, run.doubt.key in service.by_key) == (backup.taken, backup.taken, True)
-    assert "may have lost writes since" in str(run.error)
+    assert (run.doubt.sent, run.doubt.key in service.by_key) == (backup.taken, True)
+    assert "has lost writes since" in str(run.error)
     assert (service.effects, "job:in_doubt" in problem_ids(tenure_fake)) == ({"first": 1, "second": 1}, True)
-    if command == "clear_suspect":
-        jobs.retry("job", "a", clear_suspect=True)
-        assert only(tenure_fake).suspect_since is None
+    for step in ("first", "second"):
+        assert getattr(only(tenure_fake).doubt, "step", None) == step
+        jobs.resolve("job", "a", done=command == "resolve as done")
         work(job)
-    else:
-        for step in ("first", "second"):
-            assert getattr(only(tenure_fake).doubt, "step", None) == step
-            jobs.resolve("job", "a", done=command == "resolve as done")
-            work(job)
     calls = 1 if command == "resolve as done" else 2
     assert (jobs.run("job", "a").state, service.effects) == ("done", {"first": calls, "second": calls})
 
 
-def test_clear_suspect_keeps_doubt_about_recorded_call(tenure_fake: FakeCoordinator) -> None:
+def test_nothing_lost_keeps_doubt_about_recorded_call(tenure_fake: FakeCoordinator) -> None:
     calls: list[str] = []
     job = stepping(tenure_fake, calls.append)
     with JobDriver(job, Crash("after")) as driver:
         driver.run("a")
-    Backup(tenure_fake).restore()
-    for clear_suspect in (False, True):
-        tenure_fake.jobs.retry("job", "a", clear_suspect=clear_suspect)
-        work(job)
+    open_incident(tenure_fake)
+    tenure_fake.jobs.answer_incident("nothing_lost")
+    tenure_fake.jobs.retry("job", "a")
+    work(job)
     assert (only(tenure_fake).state, len(calls)) == ("in_doubt", 1)
 
 
@@ -135,15 +142,22 @@ def test_lookup_resolves_step_without_operator(tenure_fake: FakeCoordinator) -> 
     assert (states(tenure_fake), service.effects) == ({}, {"a": 1})
 
 
-def test_job_that_accepts_lost_writes_repeats_its_step(tenure_fake: FakeCoordinator) -> None:
+@pytest.mark.parametrize("answer", [False, True])
+def test_step_with_at_least_once_is_repeated(tenure_fake: FakeCoordinator, answer: bool) -> None:
     calls: list[str] = []
-    job = tenure.job(tenure_fake, "job", accept_lost_writes=True)(lambda run: run.step("mail", calls.append))
-    finish_and_restore(tenure_fake, job)
+    job = stepping(tenure_fake, calls.append, at_least_once=True)
+    finish_and_restore(tenure_fake, job, 30 * DAY, answer=answer)
     work(job)
     assert (states(tenure_fake), len(calls)) == ({}, 2)
 
 
-def test_run_that_is_submitted_after_the_restore_is_not_suspect(tenure_fake: FakeCoordinator) -> None:
+@pytest.mark.parametrize("options", [{"at_least_once": 1}, {"at_least_once": True, "lookup": str}], ids=["1", "lookup"])
+def test_invalid_at_least_once_fails_the_run(tenure_fake: FakeCoordinator, options: dict[str, Any]) -> None:
+    run = stepping(tenure_fake, pytest.fail, **options).run("a")
+    assert (run.state, "at_least_once" in str(run.error)) == ("failed", True)
+
+
+def test_run_that_is_submitted_after_the_restore_is_not_affected(tenure_fake: FakeCoordinator) -> None:
     job = stepping(tenure_fake, str)
     finish_and_restore(tenure_fake, job)
     job.submit("b")
@@ -151,39 +165,139 @@ def test_run_that_is_submitted_after_the_restore_is_not_suspect(tenure_fake: Fak
     assert states(tenure_fake) == {"a": "in_doubt"}
 
 
-def test_second_restore_keeps_suspect_since_and_puts_step_in_doubt_again(tenure_fake: FakeCoordinator) -> None:
+def test_second_restore_puts_step_in_doubt_again(tenure_fake: FakeCoordinator) -> None:
     calls: list[str] = []
     job = stepping(tenure_fake, calls.append)
-    first = finish_and_restore(tenure_fake, job)
+    finish_and_restore(tenure_fake, job)
     work(job)
     tenure_fake.jobs.resolve("job", "a", done=False)
     second = Backup(tenure_fake)
     work(job)
     second.restore()
     work(job)
-    assert (only(tenure_fake).state, only(tenure_fake).suspect_since, len(calls)) == ("in_doubt", first.taken, 2)
+    assert (only(tenure_fake).state, len(calls)) == ("in_doubt", 2)
 
 
-def test_restore_without_since_uses_each_runs_last_write(tenure_fake: FakeCoordinator) -> None:
-    job = stepping(tenure_fake, str, key_ttl=DAY)
+def test_open_incident_is_one_problem_and_holds_only_unsafe_steps(tenure_fake: FakeCoordinator) -> None:
+    calls: list[str] = []
+
+    @tenure.job(tenure_fake, "job", max_attempts=1)
+    def job(run: Run) -> None:
+        calls.append(f"{run.id} starts")
+        run.step("charge", lambda key: calls.append(f"{run.id} charges"), key_ttl=DAY)
+        run.step("mail", lambda key: calls.append(f"{run.id} mails"))
+
     job.submit("old")
-    tenure_fake.clock.advance(DAY)
-    finish_and_restore(tenure_fake, job, since=None)
+    Backup(tenure_fake).restore(answer=False)
+    job.submit("new")
+    with JobDriver(job) as driver:
+        driver.advance(DAY)
+        assert calls == ["old starts", "old charges", "new starts", "new charges", "new mails"]
+        run, incident = job.run("old"), tenure_fake.jobs.incident()
+        assert (run.state, run.attempts, run.error, incident and incident.held) == ("ready", 0, HELD, {"job": 1})
+        assert problem_ids(tenure_fake) == ["backend/local:incident"]
+        tenure_fake.jobs.answer_incident("nothing_lost")
+        assert problem_ids(tenure_fake) == []
+        driver.advance(0)
+    assert (calls[5:], states(tenure_fake)) == (["old starts", "old mails"], {})
+
+
+def test_keyed_step_is_held_once_its_key_has_expired(tenure_fake: FakeCoordinator) -> None:
+    calls: list[str] = []
+    job = stepping(tenure_fake, calls.append, key_ttl=DAY)
+    finish_and_restore(tenure_fake, job, DAY, answer=False)
     work(job)
-    assert states(tenure_fake) == {"old": "in_doubt"}
+    assert (only(tenure_fake).error, len(calls)) == (HELD, 1)
 
 
-def test_run_is_shown_as_suspect_before_any_worker_has_seen_it(tenure_fake: FakeCoordinator) -> None:
-    backup = finish_and_restore(tenure_fake, stepping(tenure_fake, str))
-    assert [run.suspect_since for run in tenure_fake.jobs.runs()] == [backup.taken]
+def test_held_item_holds_its_loop(tenure_fake: FakeCoordinator) -> None:
+    service = Service()
+
+    @tenure.job(tenure_fake, "job", each=pages([1, 2, 3]), once_per="run")
+    def job(run: Run, item: int) -> None:
+        run.step("charge", lambda key: service.charge(item, key))
+
+    job.submit("a")
+    open_incident(tenure_fake)
+    work(job, DAY)
+    assert (states(tenure_fake), service.effects) == ({"a": "ready", "a:1": "ready"}, {})
+    tenure_fake.jobs.answer_incident("nothing_lost")
+    work(job)
+    assert (states(tenure_fake), service.effects) == ({}, {1: 1, 2: 1, 3: 1})
 
 
-def test_since_requires_time_zone(tenure_fake: FakeCoordinator) -> None:
-    with pytest.raises(tenure.UsageError, match="time zone"):
-        tenure_fake.jobs.declare_restore(since=datetime(2026, 1, 1))
+def test_items_without_an_outcome_are_in_doubt_until_one_full_scan(tenure_fake: FakeCoordinator) -> None:
+    service, unpaid = Service(), [1]
+
+    @tenure.job(tenure_fake, "job", each=lambda run, after: [] if after else unpaid, once_per="item")
+    def job(run: Run, item: int) -> None:
+        run.step("charge", lambda key: service.charge(item, key))
+
+    backup = Backup(tenure_fake)
+    job.run("lost")
+    backup.restore()
+    for id in ("first", "second"):
+        job.run(id)
+        unpaid.append(2)
+        tenure_fake.clock.advance(1)
+    assert (states(tenure_fake), service.effects) == ({"first:1": "in_doubt"}, {1: 1, 2: 1})
 
 
-def test_item_inherits_suspect_since(tenure_fake: FakeCoordinator) -> None:
+def test_only_delayed_runs_that_were_due_before_the_answer_are_in_doubt(tenure_fake: FakeCoordinator) -> None:
+    job = stepping(tenure_fake, str)
+    for id, delay in (("before", DAY), ("weeks later", 30 * DAY), ("started early", 30 * DAY)):
+        job.submit(id, delay=delay)
+    (backup := Backup(tenure_fake)).restore(answer=False)
+    tenure_fake.clock.advance(2 * DAY)
+    backup.answer()
+    tenure_fake.clock.advance(1)
+    tenure_fake.jobs.retry("job", "started early")
+    work(job)
+    assert states(tenure_fake) == {"before": "in_doubt", "weeks later": "scheduled"}
+    tenure_fake.clock.advance(30 * DAY)
+    work(job)
+    assert states(tenure_fake) == {"before": "in_doubt"}
+
+
+@KINDS
+def test_scheduled_times_wait_for_the_answer(tenure_fake: FakeCoordinator, kind: str) -> None:
+    ran: list[object] = []
+    stepped = tenure.job(tenure_fake, "job", every=PERIOD)(lambda run: run.step("mail", ran.append))
+    with JobDriver(stepped if kind == "job" else periodic(tenure_fake, kind, ran.append, every=PERIOD)) as driver:
+        open_incident(tenure_fake)
+        driver.advance(100 * PERIOD)
+        assert (ran, len(states(tenure_fake)), problem_ids(tenure_fake)) == (
+            [], kind == "job", ["backend/local:incident"]
+        )  # fmt: skip
+        tenure_fake.jobs.answer_incident("nothing_lost")
+        driver.advance(0)
+        assert (len(ran), problem_ids(tenure_fake)) == (2 if kind == "job" else 1, [])
+
+
+def test_only_one_of_two_concurrent_answers_is_recorded(
+    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job, write = stepping(tenure_fake, str), JobStorage.write_incident_log
+    backup = finish_and_restore(tenure_fake, job, answer=False)
+
+    async def overtaken(storage: JobStorage, log: Any) -> bool:
+        monkeypatch.undo()
+        backup.answer()
+        return await write(storage, log)
+
+    monkeypatch.setattr(JobStorage, "write_incident_log", overtaken)
+    with pytest.raises(VersionConflictError, match="has been answered"):
+        tenure_fake.jobs.answer_incident("nothing_lost")
+    assert job.run("a").state == "in_doubt"
+
+
+@pytest.mark.parametrize("answer", ["restored", "lost", "copy"])
+def test_invalid_answer_is_refused(tenure_fake: FakeCoordinator, answer: Any) -> None:
+    with pytest.raises(tenure.UsageError, match=r"time zone|must be one of|takes no"):
+        tenure_fake.jobs.answer_incident(answer, restored_to=datetime(2026, 1, 1))
+
+
+def test_item_is_affected_like_its_loop(tenure_fake: FakeCoordinator) -> None:
     service, down = Service(knows_keys=True), set[int]()
 
     def charge(item: int, key: str) -> None:
@@ -195,10 +309,10 @@ def test_item_inherits_suspect_since(tenure_fake: FakeCoordinator) -> None:
     def job(run: Run, item: int) -> None:
         run.step("charge", lambda key: charge(item, key), key_ttl=DAY)
 
-    backup = finish_and_restore(tenure_fake, job)
+    finish_and_restore(tenure_fake, job)
     down.add(2)
     work(job)
-    assert (states(tenure_fake), only(tenure_fake).suspect_since) == ({"a:2": "waiting"}, backup.taken)
+    assert states(tenure_fake) == {"a:2": "waiting"}
     down.clear()
     # By the next attempt, the idempotency key of the call that the restore erased has expired.
     work(job, 2 * DAY)
@@ -207,7 +321,7 @@ def test_item_inherits_suspect_since(tenure_fake: FakeCoordinator) -> None:
 
 @pytest.mark.parametrize("catch_up", ["latest", "all"])
 @pytest.mark.parametrize("key_ttl", [0, DAY])
-def test_scheduled_run_that_the_restore_has_erased_is_suspect(
+def test_scheduled_run_that_the_restore_has_erased_is_affected(
     tenure_fake: FakeCoordinator, key_ttl: int, catch_up: Any
 ) -> None:
     times, service = Timeline(tenure_fake), Service(knows_keys=bool(key_ttl))
@@ -223,7 +337,7 @@ def test_scheduled_run_that_the_restore_has_erased_is_suspect(
     work(job, PERIOD)
     assert service.effects == {1: 1, 2: 1}
     assert outcomes(tenure_fake) == ["completed" if key_ttl else "in_doubt", "completed"]
-    assert [times.number(run.suspect_since) for run in tenure_fake.jobs.runs()] == ([] if key_ttl else [1])
+    assert [times.number(run.doubt.sent) for run in tenure_fake.jobs.runs() if run.doubt] == ([] if key_ttl else [1])
 
 
 @pytest.mark.shows("E15")
@@ -255,18 +369,34 @@ def test_run_now_request_from_backup_is_not_silently_repeated(tenure_fake: FakeC
     assert (len(ran), outcomes(tenure_fake)) == (2, ["in_doubt" if kind == "job" else "failed", "completed"])
 
 
-@pytest.mark.parametrize("options", [{"key_ttl": DAY}, {"accept_lost_writes": True}], ids=str)
-def test_open_run_in_a_copy_waits_for_an_operator(tenure_fake: FakeCoordinator, options: dict[str, Any]) -> None:
+@pytest.mark.parametrize("options", [{"key_ttl": DAY}, {"at_least_once": True}], ids=str)
+def test_suspected_copy_holds_even_safe_steps(tenure_fake: FakeCoordinator, options: dict[str, Any]) -> None:
     calls: list[str] = []
-
-    @tenure.job(tenure_fake, "job", accept_lost_writes="key_ttl" not in options)
-    def job(run: Run) -> None:
-        run.step("charge", calls.append, key_ttl=options.get("key_ttl", 0))
-
-    finish_and_restore(tenure_fake, job, copy=True)
+    job = stepping(tenure_fake, calls.append, **options)
+    backup = finish_and_restore(tenure_fake, job, answer=False, copy=True)
     work(job, PERIOD)
-    assert (states(tenure_fake), len(calls)) == ({"a": "failed"}, 1)
-    assert "the store is a copy" in str(only(tenure_fake).error)
-    tenure_fake.jobs.retry("job", "a")
+    assert (only(tenure_fake).error, len(calls)) == (HELD, 1)
+    backup.answer()
     work(job)
     assert (states(tenure_fake), len(calls)) == ({}, 2)
+
+
+@pytest.mark.parametrize("interrupted", [False, True])
+def test_copy_cancels_open_runs_and_pauses_jobs(
+    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch, interrupted: bool
+) -> None:
+    calls: list[str] = []
+    job = stepping(tenure_fake, calls.append, at_least_once=True)
+    work(job)
+    job.submit("ready")
+    job.submit("delayed", delay=DAY)
+    with monkeypatch.context() as patch, contextlib.suppress(ZeroDivisionError):
+        if interrupted:
+            patch.setattr(JobStorage, "runs", lambda *args: 1 / 0)
+        tenure_fake.jobs.answer_incident("copy")
+    assert (tenure_fake.jobs.state("job").paused, len(states(tenure_fake))) == (True, 2 * interrupted)
+    tenure_fake.jobs.resume("job")
+    job.submit("new")
+    work(job, DAY)
+    found = [tenure_fake.jobs.run("job", id).state for id in ("ready", "delayed", "new")]
+    assert (found, len(calls)) == (["cancelled", "cancelled", "done"], 1)

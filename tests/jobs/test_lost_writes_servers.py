@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import shutil
+import subprocess
+import time
 from collections.abc import Callable, Iterator
+from datetime import datetime, timezone
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 import tenure
+from tenure.cli import main
 from tenure.jobs.storage import JobStorage
 from tenure.jobs.transactions import step_table
 from tenure.stores.rules import losses
@@ -22,12 +27,14 @@ from tests.stores.support_postgresql import DurablePostgres
 from tests.stores.support_redis import download_backup, follow, sentinel_url, watched
 from tests.stores.support_servers import Redis
 from tests.support.nodes import NodeGroup
+from tests.support.postgres import find_programs
 
 pytestmark = [pytest.mark.shows("K13"), pytest.mark.timeout(240)]
 
 # The grace period equals the lease time, because a shorter one would also shorten the leases.
 GRACE = "grace=2"
 EXPIRED_KEY_S = 0.001
+UNKEYED = {"unkeyed", "unkeyed-loop"}
 
 
 @pytest.fixture
@@ -36,10 +43,23 @@ def server() -> Iterator[DurablePostgres]:
         yield started
 
 
+@pytest.fixture(autouse=True)
+def keep_logging(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(main, "configure_logging", lambda *args: None)
+
+
+def answer(url: Any, restored_to: float | None) -> None:
+    """Give the one command that an incident needs. None means that nothing was lost."""
+    words = ["--nothing-lost"]
+    if restored_to is not None:
+        words = ["--restored-to", datetime.fromtimestamp(restored_to, timezone.utc).isoformat()]
+    assert main.run(["incident", *words, "--yes", "--timeout", "40", "--connect", url], prog="tenure") == 0
+
+
 @contextlib.contextmanager
 def through(
     shop: Shop, url: Any, before: Callable[[], object], event: Callable[[], Any], survivor: bool
-) -> Iterator[None]:
+) -> Iterator[Any]:
     """Leave some runs unfinished and trigger ``event``. Without a survivor, it may return a URL for the next worker."""
     with contextlib.ExitStack() as worker:
         worker.enter_context(shop.working(url))
@@ -51,7 +71,7 @@ def through(
         if not survivor:
             worker.enter_context(shop.working(moved or url))
         shop.resume()
-        yield
+        yield url if survivor else moved or url
 
 
 def check_all_continue(shop: Shop, url: Any, event: Callable[[], Any], survivor: bool = True) -> None:
@@ -62,38 +82,57 @@ def check_all_continue(shop: Shop, url: Any, event: Callable[[], Any], survivor:
         assert "accepting" not in shop.repeated()
 
 
-def check_keyed_steps_continue(
-    shop: Shop, url: Any, back_up: Callable[[], object], restore: Callable[[], Any], survivor: bool = False
+def check_nothing_lost(url: str, event: Callable[[], Any], held: set[str]) -> None:
+    """Stop the workers for an event that opens an incident, although it loses nothing."""
+    shop = Shop()
+    with through(shop, url, lambda: None, event, survivor=False) as moved:
+        assert shop.held() == held
+        assert [each.kind for each in shop.coordinator.jobs.problems()] == ["incident"]
+        answer(moved, None)
+        shop.check_finished()
+        shop.check_schedule(interrupted=0)
+        assert (shop.skip_reasons(), shop.repeated()) == (set(), set())
+
+
+def check_restore(
+    shop: Shop,
+    url: Any,
+    back_up: Callable[[], object],
+    restore: Callable[[], Any],
+    survivor: bool = False,
+    detected: bool = True,
 ) -> None:
     """Let all runs finish after ``back_up``, then call ``restore`` to erase that progress, and check the recovery."""
+    began = time.time()
 
     def back_up_and_finish() -> None:
         back_up()
         shop.finish()
 
-    with through(shop, url, back_up_and_finish, restore, survivor):
+    def restore_and_declare() -> None:
+        restore()
+        answer(url, began)
+
+    with through(shop, url, back_up_and_finish, restore if detected else restore_and_declare, survivor) as moved:
+        if detected:
+            assert shop.held() == UNKEYED
+            answer(moved, began)
         stuck = shop.stuck()
         assert shop.repeated() == {"keyed", "keyed-loop", "keyed-nightly", "accepting"}
-        assert {run.job for run in stuck} == {"unkeyed", "unkeyed-loop", "unkeyed-nightly"}
+        assert {run.job for run in stuck} == {*UNKEYED, "unkeyed-nightly"}
         assert {run.id for run in stuck if run.job == "unkeyed-loop"} == {f"new:{item}" for item in ITEMS}
-        assert all(run.suspect_since and "may have lost writes since" in str(run.error) for run in stuck)
-        assert {problem.id for problem in shop.coordinator.jobs.problems() if problem.area == "job"} == {
-            f"{run.job}:in_doubt" for run in stuck
-        }
+        assert all("has lost writes since" in str(run.error) for run in stuck)
+        assert {each.id for each in shop.coordinator.jobs.problems()} == {f"{run.job}:in_doubt" for run in stuck}
         settle_doubts(shop)
         assert shop.skip_reasons() == {"lost_writes"}
 
 
 def settle_doubts(shop: Shop) -> None:
-    """Act as the error messages advise: check with the service, then resolve the step or clear the suspect mark."""
-    jobs = shop.coordinator.jobs
+    """Act as the error messages advise: check with the service, then resolve the step."""
     while stuck := shop.stuck():
         for run in stuck:
             assert run.doubt is not None, run
-            if (called := shop.was_called(run.doubt.key)) or run.doubt.node_id:
-                jobs.resolve(run.job, run.id, done=called, token=run.doubt.token)
-            else:
-                jobs.retry(run.job, run.id, clear_suspect=True)
+            shop.coordinator.jobs.resolve(run.job, run.id, done=shop.was_called(run.doubt.key), token=run.doubt.token)
     shop.check_finished()
     shop.check_schedule(interrupted=1)
 
@@ -118,13 +157,17 @@ def test_clean_restart_of_postgresql(server: DurablePostgres, survivor: bool) ->
     check_all_continue(Shop(), f"{server.url}?{GRACE}", restart, survivor)
 
 
-def test_backups_and_maintenance_of_postgresql(server: DurablePostgres) -> None:
-    def maintain() -> None:
-        base_backup(server)
-        server.tool("pg_dump", server.url)
-        server.execute("VACUUM (FULL, FREEZE, ANALYZE)")
+def test_backups_maintenance_and_a_new_read_replica_of_postgresql(server: DurablePostgres) -> None:
+    shop = Shop()
+    with contextlib.ExitStack() as stack:
 
-    check_all_continue(Shop(), f"{server.url}?{GRACE}", maintain)
+        def maintain() -> None:
+            server.tool("pg_dump", server.url)
+            server.execute("VACUUM (FULL, FREEZE, ANALYZE)")
+            stack.enter_context(DurablePostgres(server).running())
+            until(lambda: shop.coordinator.promises.records == "may_lose_writes", "the worker has seen the replica")
+
+        check_all_continue(shop, f"{server.url}?{GRACE}", maintain)
 
 
 @pytest.mark.parametrize("survivor", [True, False])
@@ -133,10 +176,11 @@ def test_crash_of_postgresql(server: DurablePostgres, survivor: bool) -> None:
     check_all_continue(Shop(), f"{server.url}?{GRACE}", event, survivor)
 
 
-def test_crash_of_postgresql_while_nothing_is_open_does_not_affect_later_work(server: DurablePostgres) -> None:
+def test_crash_of_postgresql_while_nothing_is_due_does_not_affect_later_work(server: DurablePostgres) -> None:
     """No client contacts the server between the crash and the next few scheduled times."""
     shop, url = Shop(), f"{server.url}?{GRACE}"
     with shop.working(url):
+        shop.delay()
         shop.await_next_time()
     server.restart()
     recovered = server.now()
@@ -166,7 +210,7 @@ def url_of_both(primary: DurablePostgres, standby: DurablePostgres) -> str:
 
 
 @pytest.mark.parametrize("survivor", [True, False])
-def test_switchover_to_a_synchronous_standby_is_trusted_if_a_worker_survives(
+def test_switchover_to_a_synchronous_standby_needs_an_answer_unless_a_worker_survives(
     server: DurablePostgres, survivor: bool
 ) -> None:
     with DurablePostgres(server).running() as standby:
@@ -175,31 +219,28 @@ def test_switchover_to_a_synchronous_standby_is_trusted_if_a_worker_survives(
             lambda: server.execute("SELECT sync_state FROM pg_stat_replication") == [("sync",)],
             "the standby is synchronous",
         )
-        shop, url = Shop(), url_of_both(server, standby)
+        url = url_of_both(server, standby)
 
         def switch() -> None:
             server.stop()
             promote(standby)
 
         if survivor:
-            check_all_continue(shop, url, switch)
+            check_all_continue(Shop(), url, switch)
         else:
-            with through(shop, url, lambda: None, switch, survivor):
-                assert {run.job for run in shop.stuck()} - {"unkeyed-nightly"} == {"unkeyed", "unkeyed-loop"}
-                settle_doubts(shop)
+            check_nothing_lost(url, switch, UNKEYED)
 
 
 @pytest.mark.parametrize("survivor", [True, False])
 def test_failover_to_an_asynchronous_standby(server: DurablePostgres, survivor: bool) -> None:
     with DurablePostgres(server).running() as standby:
         url = url_of_both(server, standby)
-        check_unkeyed_step_is_refused(url)
 
         def fail_over() -> None:
             server.stop()
             promote(standby)
 
-        check_keyed_steps_continue(Shop(EXPIRED_KEY_S), url, lambda: disconnect(server, standby), fail_over, survivor)
+        check_restore(Shop(), url, lambda: disconnect(server, standby), fail_over, survivor)
 
 
 @pytest.mark.parametrize("standby_is_visible", [False, True])
@@ -312,30 +353,67 @@ def restore_base_backup(server: DurablePostgres, new_timeline: bool = False) -> 
     shutil.rmtree(data := Path(server.home, "data"))
     Path(server.home, "backup").rename(data)
     if new_timeline:
-        (data / "postgresql.auto.conf").write_text("restore_command = 'false'\n")
-        (data / "recovery.signal").touch()
+        recover_at_start(server)
     server.start()
+    await_recovery(server)
+
+
+def recover_at_start(server: DurablePostgres) -> None:
+    data = Path(server.home, "data")
+    (data / "postgresql.auto.conf").write_text("restore_command = 'false'\n")
+    (data / "standby.signal").unlink(missing_ok=True)
+    (data / "recovery.signal").touch()
+
+
+def await_recovery(server: DurablePostgres) -> None:
     until(lambda: server.execute("SELECT pg_is_in_recovery()") == [(False,)], "the recovery has ended")
 
 
-@pytest.mark.parametrize(
-    "noticed_by",
-    ["its timeline", "its age", "a survivor", "an operator"],
-)
-def test_physical_restore_of_postgresql(
-    server: DurablePostgres, noticed_by: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    url = f"{server.url}?{GRACE}"
+def test_point_in_time_recovery_beside_the_running_original(server: DurablePostgres) -> None:
+    """The original keeps working through scheduled times that are later than the recovery."""
+    urls = [f"{server.url}?{GRACE}"]
+    with contextlib.ExitStack() as stack:
+
+        def recover() -> None:
+            recover_at_start(second := DurablePostgres(server))
+            await_recovery(stack.enter_context(second.running()))
+            urls.append(f"{second.url}?{GRACE}")
+            with tenure.connect(urls[1]) as coordinator:
+                until(coordinator.jobs.incident, "the recovery is detected")
+
+        check_restore(Shop(), urls[0], recover, lambda: urls[1])
+
+
+@pytest.mark.parametrize("noticed_by", ["its age", "a survivor", "an operator"])
+def test_disk_snapshot_of_postgresql(server: DurablePostgres, noticed_by: str, monkeypatch: pytest.MonkeyPatch) -> None:
     if noticed_by == "its age":
         monkeypatch.setattr(losses, "RECOVERY_S", 0.1)
+    check_restore(
+        Shop(),
+        f"{server.url}?{GRACE}",
+        lambda: base_backup(server),
+        lambda: restore_base_backup(server),
+        survivor=noticed_by == "a survivor",
+        detected=noticed_by != "an operator",
+    )
 
-    def restore() -> None:
-        restore_base_backup(server, new_timeline=noticed_by == "its timeline")
-        if noticed_by == "an operator":
-            with tenure.connect(url) as coordinator:
-                coordinator.jobs.declare_restore()
 
-    check_keyed_steps_continue(Shop(), url, lambda: base_backup(server), restore, noticed_by == "a survivor")
+def test_survivor_notices_a_restore_that_looks_like_a_clean_restart(server: DurablePostgres) -> None:
+    calls: list[str] = []
+    with tenure.connect(f"{server.url}?{GRACE}") as coordinator, stepping(coordinator, calls.append) as job:
+        until(lambda: job.submit("a", delay=86_400) or True, "the run is submitted")
+        server.shut_down()
+        subprocess.run(["cp", "-Rp", "data", "backup"], cwd=server.home, check=True)
+        server.start()
+        until(lambda: coordinator.jobs.run("job", "a"), "the server is back")
+        coordinator.jobs.retry("job", "a")
+        until(lambda: coordinator.jobs.run("job", "a").state == "done", "the run is done")
+        epoch_changes = coordinator._backend.epoch_changes()
+        restore_base_backup(server)
+        until(coordinator.jobs.incident, "the worker has missed its write")
+        coordinator.jobs.retry("job", "a")
+        until(lambda: getattr(coordinator.jobs.incident(), "held", None) == {"job": 1}, "the run is held")
+        assert (len(calls), coordinator._backend.epoch_changes()) == (1, epoch_changes)
 
 
 def test_outbox_rows_survive_the_loss_of_their_new_runs(
@@ -367,28 +445,35 @@ def test_outbox_rows_survive_the_loss_of_their_new_runs(
         assert server.execute("SELECT id FROM tenure_outbox") == []
 
 
-def test_open_runs_in_a_restored_dump_wait_for_an_operator(server: DurablePostgres) -> None:
-    shop, staging = Shop(), server.new_database()
-
-    def dump_and_finish() -> None:
+def test_move_of_postgresql_by_dump(server: DurablePostgres) -> None:
+    def move_by_dump() -> str:
         server.tool("pg_dump", "--format=custom", "--no-sync", "--file=dump", server.url)
-        shop.finish()
+        server.tool("pg_restore", "--dbname", moved := server.new_database(), "dump")
+        return f"{moved}?{GRACE}"
 
-    def copy() -> str:
-        server.tool("pg_restore", "--dbname", staging, "dump")
-        return f"{staging}?{GRACE}"
+    check_nothing_lost(f"{server.url}?{GRACE}", move_by_dump, {*PLAIN, *LOOPS})
 
-    with through(shop, f"{server.url}?{GRACE}", dump_and_finish, copy, survivor=False):
-        stuck = shop.stuck()
-        assert shop.repeated() == set()
-        assert all(run.state == "failed" and "the store is a copy" in str(run.error) for run in stuck)
-        expected = {(name, "half") for name in PLAIN} | {(name, "new") for name in PLAIN + LOOPS}
-        assert {(run.job, run.id) for run in stuck if "nightly" not in run.job} == expected
-        # Treat the copy as the new production database. The usual rules for lost writes then apply.
-        for run in stuck:
-            shop.coordinator.jobs.retry(run.job, run.id)
-        settle_doubts(shop)
-        assert shop.skip_reasons() == {"lost_writes"}
+
+def test_pg_upgrade(server: DurablePostgres) -> None:
+    """Set ``NEW_POSTGRESQL`` to the directory with the programs of another major version to upgrade to that."""
+    old = find_programs()
+    new = os.environ.get("NEW_POSTGRESQL", old)
+
+    def call(*command: object) -> None:
+        subprocess.run(
+            list(map(str, command)), user=server.user, cwd=server.home, stdout=subprocess.DEVNULL, check=True
+        )
+
+    def upgrade() -> None:
+        server.shut_down()
+        Path(server.home, "data").rename(Path(server.home, "old"))
+        call(f"{new}/initdb", "--username=shop", "--auth=trust", "--no-sync", "--encoding=UTF8", "--locale=C", "data")
+        call(f"{new}/pg_upgrade", "-b", old, "-B", new, "-d", "old", "-D", "data", "-U", "shop", "--link", *no_sync)
+        server.command[0] = f"{new}/postgres"
+        server.start()
+
+    no_sync = ["--no-sync"] * ("--no-sync" in subprocess.getoutput(f"{new}/pg_upgrade --help"))
+    check_nothing_lost(f"{server.url}?{GRACE}", upgrade, {*PLAIN, *LOOPS})
 
 
 # Redis.
@@ -410,7 +495,7 @@ def test_first_runs_on_a_new_redis_and_its_backups_need_no_operator() -> None:
 def test_restart_of_redis_from_a_snapshot(survivor: bool) -> None:
     with Redis().running() as redis:
         url = f"{redis.url}?{GRACE}"
-        check_keyed_steps_continue(Shop(EXPIRED_KEY_S), url, lambda: redis.execute("SAVE"), redis.restart, survivor)
+        check_restore(Shop(EXPIRED_KEY_S), url, lambda: redis.execute("SAVE"), redis.restart, survivor)
 
 
 def test_failover_of_redis_to_a_replica_that_is_behind() -> None:
@@ -426,12 +511,12 @@ def test_failover_of_redis_to_a_replica_that_is_behind() -> None:
             replica.execute("REPLICAOF", "NO", "ONE")
             return f"{replica.url}?{GRACE}"
 
-        check_keyed_steps_continue(Shop(EXPIRED_KEY_S), f"{redis.url}?{GRACE}", fall_behind, fail_over)
+        check_restore(Shop(EXPIRED_KEY_S), f"{redis.url}?{GRACE}", fall_behind, fail_over)
 
 
 @pytest.mark.parametrize("event", ["restart", "failover"])
 def test_keyed_steps_continue_when_redis_keeps_its_data(event: str) -> None:
-    shop = Shop(EXPIRED_KEY_S)
+    shop, began = Shop(EXPIRED_KEY_S), time.time()
     with contextlib.ExitStack() as stack:
         if event == "restart":
             redis = stack.enter_context(Redis("appendonly yes", "appendfsync always").running())
@@ -446,7 +531,8 @@ def test_keyed_steps_continue_when_redis_keeps_its_data(event: str) -> None:
                 until(lambda: sentinel.execute(*primary)[1] == str(replica.port), "the replica is the primary")
 
         with through(shop, f"{url}?{GRACE}", lambda: None, cause, survivor=True):
-            assert {run.job for run in shop.stuck()} - {"unkeyed-nightly"} == {"unkeyed", "unkeyed-loop"}
+            assert shop.held() == UNKEYED
+            answer(f"{url}?{GRACE}", None if event == "restart" else began)
             settle_doubts(shop)
 
 
@@ -473,6 +559,6 @@ def test_backup_of_a_raft_group(tmp_path: Path, restored: bool) -> None:
             group.wait_ready()
 
         if restored:
-            check_keyed_steps_continue(Shop(), group.endpoints, back_up, restart)
+            check_restore(Shop(), group.endpoints, back_up, restart)
         else:
             check_all_continue(Shop(), group.endpoints, restart)

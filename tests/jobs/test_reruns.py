@@ -21,6 +21,7 @@ from tests.jobs.support_jobs import QUICK, Service, before_write, pages, stored,
 from tests.jobs.support_schedules import periodic
 from tests.jobs.test_sweep import EXPIRED, RETENTION, both_identities
 from tests.jobs.test_sweep import fake as fake
+from tests.support.losses import declare_restore
 
 pytestmark = pytest.mark.quick
 
@@ -92,7 +93,7 @@ def test_rerun_refuses_a_loop_that_has_shrunk(tenure_fake: FakeCoordinator, monk
 def test_rerun_refuses_after_a_restore(fake: FakeCoordinator) -> None:
     billing(fake, [1], Service(), "run").run("night")
     fake.clock.advance(1)
-    fake.jobs.declare_restore()
+    declare_restore(fake.jobs)
     with pytest.raises(tenure.UsageError, match="may have lost writes"):
         fake.jobs.rerun("job", "night")
 
@@ -213,7 +214,7 @@ def test_time_is_not_made_up_unless_it_is_known_to_be_skipped(fake: FakeCoordina
         times[1] + timedelta(hours=1): "has not passed it yet",
         times[1]: "may have lost",
     }
-    fake.jobs.declare_restore()
+    declare_restore(fake.jobs)
     for due, reason in refusals.items():
         with pytest.raises(tenure.UsageError, match=reason):
             fake.jobs.run_now("job", due)

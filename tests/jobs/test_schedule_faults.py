@@ -36,6 +36,7 @@ from tests.jobs.support_schedules import (
     serving,
 )
 from tests.support import eventually
+from tests.support.losses import declare_restore
 
 pytestmark = pytest.mark.quick
 
@@ -222,17 +223,17 @@ def test_success_after_a_lost_lease_corrects_the_failure(tenure_fake: FakeCoordi
         assert (outcomes(tenure_fake), problem_ids(tenure_fake), times.ran) == (["completed"], [], [])
 
 
-def test_lost_cursor_skips_only_earlier_runs_and_is_reported(tenure_fake: FakeCoordinator) -> None:
+def test_lost_cursor_skips_only_earlier_runs(tenure_fake: FakeCoordinator) -> None:
     times = Timeline(tenure_fake)
     with JobDriver(times.periodic()) as driver:
         driver.advance(PERIOD)
         tenure_fake.clock.advance(PERIOD)
         tenure_fake.records.delete("job/cursor/job")
-        tenure_fake.jobs.declare_restore()
+        declare_restore(tenure_fake.jobs)
         driver.advance(0)
-        assert (times.skipped(), problem_ids(tenure_fake)) == ([(1, 2, "lost_writes")], ["job:overdue"])
+        assert (times.skipped(), problem_ids(tenure_fake)) == ([(1, 2, "lost_writes")], [])
         tenure_fake.records.delete("job/cursor/job")
-        tenure_fake.jobs.declare_restore()
+        declare_restore(tenure_fake.jobs, 2001)
         # The next time passes during the grace period.
         tenure_fake.clock.advance(PERIOD)
         driver.advance(0)

@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tenure.core.backend import Loss
 from tenure.core.errors import UsageError
-from tenure.jobs.records import Control, Pause, Skip
+from tenure.jobs.incidents import Incidents
+from tenure.jobs.records import Control, LostPeriod, Pause, Skip
 from tenure.jobs.ticker import MISSED_AFTER_MS, Decision, Gap, decide, gaps_of
 from tenure.jobs.times import Cron, Every, Plan, moment, zone_of
 
@@ -143,7 +143,7 @@ def test_catch_up_none_leaves_recent_time_to_waiting_worker() -> None:
 
 
 def test_pauses_include_both_ends_and_a_loss_covers_everything_before_its_end() -> None:
-    gaps = gaps_of(Control([Pause(5000, 7000)]), [Loss(2.0, 3.0, 1)])
+    gaps = gaps_of(Control([Pause(5000, 7000)]), Incidents(None, (LostPeriod(1.0, 2.0, 1, 3.0),)), single_attempt=True)
     plan = Plan(1, None, 0, "all")
     assert decide(plan, 0, 9000, gaps, 0) == Decision(4000, 4000, [Skip(1000, 3000, "lost_writes")])
     assert decide(plan, 4000, 9000, gaps, 0) == Decision(8000, 8000, [Skip(5000, 7000, "paused")])

@@ -146,8 +146,9 @@ def test_work_that_is_due_after_a_crash_runs(server: DurablePostgres, url: str) 
         first_due = (recovered // 6 + 1) * 6
         eventually(lambda: times[-1].timestamp() >= first_due, 30.0, "the first scheduled time after the crash has run")
         assert first_due in [due.timestamp() for due in times]
-        # Crash recovery loses no committed writes, so even a run that was due during the outage is not suspect.
-        assert [run for run in coordinator.jobs.runs() if run.state == "failed" or run.suspect_since] == []
+        # Crash recovery loses no committed writes, so it opens no incident.
+        assert [run for run in coordinator.jobs.runs() if run.state == "failed"] == []
+        assert coordinator.jobs.incident() is None
         assert "lost_writes" not in [each.reason for each in coordinator.jobs.state("schedule").skipped]
 
 

@@ -15,6 +15,7 @@ from tenure.core.runtime.steps import without_loop
 from tenure.jobs.records import Cursor, Duplicate, Intent, Registration
 from tenure.jobs.storage import JobStorage
 from tests.support import eventually
+from tests.support.losses import open_incident
 from tests.web.support import ADMIN, VIEWER, serving
 from tests.web.support_browser import Browser
 from tests.web.support_shop import shop, timed
@@ -172,33 +173,32 @@ def test_admin_commands_ask_for_confirmation_and_explain_their_effect(
     assert not list(coordinator.jobs.runs("mail"))
 
 
-def test_admin_clears_a_suspect_run_and_dismisses_a_duplicate(
+def test_admin_answers_an_incident_and_dismisses_a_duplicate(
     browser: Browser, own: tuple[tenure.Coordinator, str]
 ) -> None:
     coordinator, url = own
     job = tenure.job(coordinator, "mail")(lambda run: None)
     job.submit("a")
-    coordinator.jobs.declare_restore(copy=True)
-    assert job.run("a").state == "failed"
+    open_incident(coordinator, time.time() - 600, copy=True)
+    assert job.run("a").state == "ready"
     duplicate = Duplicate("mail", "b", "send", "key-17", Intent(1, "web-1", time.time()))
     without_loop(JobStorage(coordinator).add_duplicate(duplicate))
     browser.open(url, ADMIN)
-    browser.sees(row("mail"), "1 suspect run")
+    browser.sees("#problems", "may have lost writes")
+    browser.screenshot("incident")
+    browser.press("Answer")
+    browser.sees("#held", "1 run of mail")
+    browser.driver.find_element("id", "restored-to").send_keys("2020-01-01T02:00:00Z")
+    browser.screenshot("incident-answer")
+    browser.press("Record the answer")
+    browser.sees("#news", "The answer was recorded")
+    assert (coordinator.jobs.incident(), job.run("a").state) == (None, "done")
     browser.press("mail")
     browser.sees("#duplicates", "send key-17 web-1")
     browser.screenshot("duplicate")
     browser.press("Dismiss")
     browser.press("Dismiss all")
     eventually(lambda: not coordinator.jobs.duplicates(), 30)
-    browser.press("Open run")
-    browser.sees("#suspect", "may have lost writes")
-    browser.press("Retry")
-    browser.driver.find_element("id", "clear-suspect").click()
-    browser.screenshot("suspect")
-    browser.press("Retry run")
-    browser.sees("#news", "will be retried")
-    assert coordinator.jobs.run("mail", "a").suspect_since is None
-    assert job.run("a").state == "done"
 
 
 def test_dashboard_turns_red_on_failure_and_gray_on_outage(browser: Browser, tmp_path: Path) -> None:

@@ -80,7 +80,7 @@ def failures(coordinator: Coordinator, args: argparse.Namespace) -> int:
     return 0
 
 
-def _confirm(args: argparse.Namespace, effect: str, alternative: str) -> None:
+def confirm(args: argparse.Namespace, effect: str, alternative: str) -> None:
     """Ask before a command repeats side effects. Raises UsageError unless the operator agrees or has passed --yes."""
     if args.yes:
         return
@@ -120,7 +120,7 @@ def run_now(coordinator: Coordinator, args: argparse.Namespace) -> int:
         advice = [_rerun_advice(name)] * (about.once_per == "run")
         advice += ["'retry' finishes a failed run"] * (about.kind == "job")
         advice += ["--due TIME makes up a skipped time"] * (about.owner is None)
-        _confirm(
+        confirm(
             args,
             f"an extra run of {name!r} repeats the side effects of its earlier runs",
             ", and ".join(advice) or "wait for its next scheduled time",
@@ -142,7 +142,7 @@ def submit(coordinator: Coordinator, args: argparse.Namespace) -> int:
     about = _registration(coordinator, args.job)
     if about and about.once_per == "run" and not without_loop(JobStorage(coordinator).peek(run_key(args.job, args.id))):
         effect = f"a new run of {args.job!r} processes every item, including those that earlier runs have processed"
-        _confirm(args, effect, _rerun_advice(args.job))
+        confirm(args, effect, _rerun_advice(args.job))
     created = coordinator.jobs.submit(args.job, args.id, *values, at=at, delay=delay)
     run = coordinator.jobs.run(args.job, args.id)
     if args.json:
@@ -166,9 +166,6 @@ def _selected(coordinator: Coordinator, args: argparse.Namespace, *flags: str) -
     asyncio.run(OutboxMover(JobStorage(coordinator.aio)).move(args.job, args.ids))
     if args.ids:
         return [coordinator.jobs.run(args.job, id) for id in dict.fromkeys(args.ids)]
-    if given == ["suspect"]:
-        runs = coordinator.jobs.state(args.job).open
-        return [run for run in runs if run.suspect_since is not None and run.state != "running"]
     state: State = args.state if given == ["state"] else "failed" if given == ["failed"] else "in_doubt"
     found = list(coordinator.jobs.runs(args.job, state=state))
     if not found and args.job not in coordinator.jobs.names(args.job):
@@ -235,7 +232,7 @@ def resolve(coordinator: Coordinator, args: argparse.Namespace) -> int:
 
     if args.not_done and runs:
         count = f"{len(runs)} call{'s' * (len(runs) != 1)}"
-        _confirm(
+        confirm(
             args,
             f"{count} will be made again, and any that did take effect will happen twice",
             "stop the worker, look up the key that 'tenure jobs show' reports, and pass --done if it took effect",
@@ -258,10 +255,10 @@ def resolve(coordinator: Coordinator, args: argparse.Namespace) -> int:
 
 def retry(coordinator: Coordinator, args: argparse.Namespace) -> int:
     def command(run: RunState) -> Awaitable[None]:
-        return coordinator.aio.jobs.retry(args.job, run.id, version=args.version, clear_suspect=args.clear_suspect)
+        return coordinator.aio.jobs.retry(args.job, run.id, version=args.version)
 
     def line(run: RunState) -> str:
-        stays = run.state == "in_doubt" and not args.clear_suspect
+        stays = run.state == "in_doubt"
         note = (
             ", but it stays in doubt unless its step can look up the outcome. See 'tenure jobs resolve'"
             if stays
@@ -269,7 +266,7 @@ def retry(coordinator: Coordinator, args: argparse.Namespace) -> int:
         )
         return f"{run.id} starts now" if run.state == "scheduled" else f"{run.id} will be retried{note}"
 
-    runs = _selected(coordinator, args, "failed", "suspect", "state")
+    runs = _selected(coordinator, args, "failed", "state")
     return _apply(coordinator, args, runs, "retried", command, line)
 
 

@@ -20,6 +20,7 @@ from tenure.core.problems import Problem
 from tenure.core.runtime.steps import without_loop
 from tenure.jobs import health, listing, search, status
 from tenure.jobs.records import State, StoredRun
+from tenure.jobs.recovery import incident_problems
 from tenure.jobs.status import Doubt, ItemCounts, JobState, JobStatus, RunPage, RunState, ScheduledRun
 from tenure.jobs.storage import JobStorage
 from tenure.jobs.values import Item, item_text, value_text
@@ -64,12 +65,6 @@ ARGUMENTS: dict[str, tuple[str, dict[str, Any]]] = {
     ),
     "[ID...]": ("ids", {"metavar": "ID", "nargs": "*", "help": "the ids of the runs"}),
     "--failed": _flag("--failed", "all failed runs of the job, instead of ids"),
-    "--suspect": _flag("--suspect", "all stopped runs whose data the store may have lost, instead of ids"),
-    "--clear-suspect": _flag(
-        "--clear-suspect",
-        "confirm that these runs made no external calls during the period of possible data loss, so that their steps "
-        "can safely run",
-    ),
     "--state": (
         "--state",
         {"choices": STATES, "metavar": "STATE", "help": f"list the runs in this state: {', '.join(STATES)}"},
@@ -84,10 +79,6 @@ ARGUMENTS: dict[str, tuple[str, dict[str, Any]]] = {
         "--below",
         {"type": int, "metavar": "N", "help": "pause only the workers with a lower version of the job"},
     ),
-    "--since": (
-        "--since",
-        {"metavar": "TIME", "help": "when the backup was taken, such as 2026-01-01T02:00:00Z (default: unknown)"},
-    ),
     "--yes": _flag("--yes", "do not ask before repeating side effects"),
     "--due": ("--due", {"metavar": "TIME", "help": "make up this skipped time, such as 2026-01-01T02:00:00Z"}),
     "--prefix": ("--prefix", {"metavar": "TEXT", "help": "list the runs and items whose id or item starts with this"}),
@@ -97,9 +88,6 @@ ARGUMENTS: dict[str, tuple[str, dict[str, Any]]] = {
         {"type": int, "metavar": "N", "help": f"list at most this many runs (default: {search.PAGE_SIZE})"},
     ),
     "--after": ("--after", {"metavar": "PAGE", "help": "continue where the previous page ended"}),
-    "--copy": _flag(
-        "--copy", "the original database is still in use, so do not resume open runs here until you retry them"
-    ),
 }
 
 Work = Callable[[Coordinator, argparse.Namespace], int]
@@ -131,7 +119,7 @@ def _runs_table(runs: Sequence[RunState], limit: int | None = None, unread: int 
         (
             run.job,
             run.id,
-            run.state + " (suspect)" * bool(run.suspect_since),
+            run.state,
             run.version,
             None if run.state == "done" else run.attempts,
             _counts_text(run.item_counts) or run.items or None,
@@ -248,7 +236,7 @@ def _read(coordinator: Coordinator, name: str | None, *, every_run: bool) -> tup
         # The list of all jobs only spends requests on loops that had trouble.
         if name or any(run.item for run in job.open) or any(run.items_split for run in job.history.runs[:1]):
             job.item_counts = without_loop(status.count_items(storage, job.name, job.loops))
-    return jobs, health.problems(jobs, now)
+    return jobs, [*without_loop(incident_problems(coordinator)), *health.problems(jobs, now)]
 
 
 def _more_text(page: RunPage) -> str:
@@ -362,9 +350,6 @@ def _show(coordinator: Coordinator, args: argparse.Namespace) -> int:
     for name in missing:
         emit(f"\nStep {printable(name)} is done, but its result could not be stored. If the run needs it, supply it ")
         emit(f"with 'tenure jobs resolve JOB ID --step {printable(name)} --done --result JSON'.\n")
-    if run.suspect_since is not None:
-        emit(f"\nThe store may have lost updates to this run since {moment(run.suspect_since)}. ")
-        emit("If you have verified that it made no calls since then, use 'tenure jobs retry --clear-suspect'.\n")
     _section("Calls whose outcome is unknown", calls and _calls_table(calls))
     if calls and run.state == "cancelled":
         emit("\nThe run is cancelled, so the call will not be repeated. Check whether it took effect.\n")
@@ -388,14 +373,6 @@ def _dismiss(coordinator: Coordinator, args: argparse.Namespace) -> int:
 def _forget(coordinator: Coordinator, args: argparse.Namespace) -> int:
     coordinator.jobs.forget(args.job)
     return _report(args, {"forgotten": args.job}, f"{args.job} was removed from the list of jobs")
-
-
-def _declare_restore(coordinator: Coordinator, args: argparse.Namespace) -> int:
-    since = None if args.since is None else job_runs.aware_time(args.since, "--since")
-    coordinator.jobs.declare_restore(since=since, copy=args.copy)
-    effect = "wait until you retry or cancel them" if args.copy else "are treated as suspect"
-    text = f"the {'copy' if args.copy else 'restore'} was recorded: runs that are open or already due {effect}"
-    return _report(args, {"since": plain(since), "copy": args.copy}, text)
 
 
 def _report(args: argparse.Namespace, value: dict[str, Any], text: str) -> int:
@@ -459,11 +436,9 @@ ACTIONS = {
         job_runs.resolve,
     ),
     "retry": _action(
-        "JOB [ID...] --failed --suspect --open-state --version --clear-suspect",
+        "JOB [ID...] --failed --open-state --version",
         "retry runs, or start delayed runs early",
-        "Retry runs now, and reset their attempt count. Completed steps are not repeated. A run is suspect if the "
-        "store may have lost updates to it, for example after a restore. Pass --clear-suspect only after you have "
-        "checked the external services that the run calls, because otherwise a call can happen twice.",
+        "Retry runs now, and reset their attempt count. Completed steps are not repeated.",
         "retry billing 2026-01-01T02:00:00Z:17",
         job_runs.retry,
     ),
@@ -521,14 +496,5 @@ ACTIONS = {
         "history, its paused state and its position in the schedule. The job must have no workers and no open runs.",
         "forget old-report",
         _forget,
-    ),
-    "declare-restore": _action(
-        "--since --copy",
-        "report that the data was restored or copied",
-        "Tell tenure that its data was restored from a backup or copied from another system, in case it cannot "
-        "detect that itself. Run this before any worker starts. Runs that are open or already due are then treated "
-        "as suspect: if a step may already have been executed, it is only repeated when that is safe.",
-        "declare-restore --since 2026-01-01T02:00:00Z",
-        _declare_restore,
     ),
 }

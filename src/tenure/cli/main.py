@@ -40,6 +40,7 @@ COMMANDS: dict[str, str] = {
     "step-down": "ask a latch's leader to hand over to a standby",
     "leases": "list leases and their holders",
     "jobs": "show jobs and their problems; pause, retry, cancel or resolve runs",
+    "incident": "say what happened after a failover, restore or upgrade of the store",
     "health": "list the problems of the backend, of elections and of jobs",
     "doctor": "list the problems, and check the configuration of the backend",
     "web": "serve the dashboard for jobs and leases, and its metrics",

@@ -58,12 +58,10 @@ class BackendFacts:
         now: the server's Unix time.
         grants_in_s: the seconds left in the grace period, or 0.
         used: the fraction of its capacity that is in use, or 0 if that is unlimited or unknown.
-        last_loss: the Unix times between which writes may last have been lost. The first is 0 if it is unknown.
         group: None unless the backend is a Raft group.
     """
 
     now: float
     grants_in_s: float = 0.0
     used: float = 0.0
-    last_loss: tuple[float, float] | None = None
     group: GroupFacts | None = None

@@ -80,7 +80,11 @@ class Promises:
             "Records are durable."
             if self.records == "durable"
             else "The store may lose writes, so a finished job may run again. "
-            "A step without key_ttl needs accept_lost_writes.",
+            + (
+                "A step without key_ttl needs at_least_once."
+                if may_lose_writes_unnoticed(self)
+                else "tenure detects that, and holds the affected runs."
+            ),
             "The store notifies waiting clients."
             if self.wakes == "push"
             else "Waiting clients poll at least once a second.",
@@ -88,3 +92,11 @@ class Promises:
             "Tokens and events are ordered within each name, but not across names.",
             *["tenure.fencing.fence checks a lease inside your own transaction."] * self.fence_in_transaction,
         ]
+
+
+def may_lose_writes_unnoticed(promises: Promises) -> bool:
+    """Return whether an everyday event can undo writes without a trace, as when Redis restarts without its data.
+
+    On PostgreSQL, every crash and failover starts a new epoch.
+    """
+    return promises.records == "may_lose_writes" and promises.store != "postgresql"

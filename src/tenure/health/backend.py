@@ -13,7 +13,7 @@ from tenure.core.promises import Promises
 from tenure.core.values import moment
 
 BackendKind = Literal[
-    "second_group", "unreachable", "no_quorum", "storage_nearly_full", "voter_missing", "writes_lost", "node_stalling",
+    "second_group", "unreachable", "no_quorum", "storage_nearly_full", "voter_missing", "incident", "node_stalling",
     "certificate_expiring",
 ]  # fmt: skip
 BACKEND_KINDS: Final[tuple[BackendKind, ...]] = get_args(BackendKind)
@@ -28,8 +28,6 @@ RECORDS_USED_MAX: Final = FULL_THRESHOLD - 0.1
 STORE_USED_MAX: Final = 0.9
 # A small volume only needs to be half empty.
 DISK_FREE_MIN_BYTES: Final = 10**9
-# Lost writes do not come back, so they are reported for this long after the grace period that follows the loss.
-LOSS_REPORTED_S: Final = 3600.0
 
 
 class _Found(NamedTuple):
@@ -49,7 +47,7 @@ def unreachable(promises: Promises, error: CoordinationError, now: float) -> Pro
 
 def backend_problems(promises: Promises, facts: BackendFacts) -> list[Problem]:
     """Return the problems of a backend that has responded, most urgent first."""
-    found = [*_storage(promises, facts), *_lost_writes(promises, facts)]
+    found = [*_storage(promises, facts)]
     if (group := facts.group) is not None:
         found += [*_second_group(group), *_no_quorum(group), *_missing_voters(group), *_nodes(group)]
     found.sort(key=lambda each: (BACKEND_KINDS.index(each.kind), each.address))
@@ -77,19 +75,6 @@ def _storage(promises: Promises, facts: BackendFacts) -> Iterator[_Found]:
             f"The store uses {facts.used:.0%} of its capacity, and rejects writes when it is full. "
             "Raise its limit, or delete data.",
         )
-
-
-def _lost_writes(promises: Promises, facts: BackendFacts) -> Iterator[_Found]:
-    if facts.last_loss is not None:
-        since, until = facts.last_loss
-        if facts.now < (reported_until := until + promises.grace + LOSS_REPORTED_S):
-            period = f"between {utc(since)} and {utc(until)}" if since else f"before {utc(until)}"
-            yield _Found(
-                "writes_lost",
-                f"Writes {period} may have been lost in a crash, failover or restore. Submit the runs and write the "
-                f"records of that period again. This is reported until {utc(reported_until)}.",
-                facts.now - until,
-            )
 
 
 def _second_group(group: GroupFacts) -> Iterator[_Found]:

@@ -170,11 +170,12 @@ class SchedulerListing:
 
     async def _handle_request(self, name: str, run: Callable[[], object], lease: Lease) -> None:
         """Carry out a "run now" request. It is marked as handled first, so that it runs at most once."""
-        control, losses = self._storage.control(name), await self._storage.losses()
+        periods = (await self._storage.incidents()).periods
+        control = self._storage.control(name)
         requested_ms = control.requested_ms
         cursor = replace(self._cursors[name], followed_ms=requested_ms)
         # If the store has lost writes, this request may already have been handled even though it is not marked as such.
-        suspect = any(control.revision < loss.first_version or requested_ms <= ms_of(loss.until) for loss in losses)
+        suspect = any(control.revision < each.first_version or requested_ms <= ms_of(each.until) for each in periods)
         if suspect:
             cursor.skipped = [*cursor.skipped, Skip(requested_ms, requested_ms, "lost_writes")][-SKIPS_KEPT:]
         lease.check()

@@ -5,6 +5,7 @@ from tenure.jobs.admin import AsyncJobs, Jobs
 from tenure.jobs.attempt.handles import AsyncRun, Run
 from tenure.jobs.decorators import AsyncJob, Job, job, scheduled
 from tenure.jobs.errors import NonRetryableError, NotDone
+from tenure.jobs.recovery import Incident
 from tenure.jobs.status import (
     Doubt,
     ItemCounts,
@@ -22,6 +23,7 @@ __all__ = [
     "AsyncJobs",
     "AsyncRun",
     "Doubt",
+    "Incident",
     "ItemCounts",
     "Job",
     "JobState",

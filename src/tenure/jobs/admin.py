@@ -17,8 +17,9 @@ from tenure.core.errors import CoordinationError, Unavailable, UsageError, Versi
 from tenure.core.problems import Problem
 from tenure.core.runtime.steps import without_loop
 from tenure.health.check import find_problems
-from tenure.jobs import health, listing, reruns, search, states, status
+from tenure.jobs import health, listing, recovery, reruns, search, states, status
 from tenure.jobs.definition import version_of
+from tenure.jobs.incidents import Answer
 from tenure.jobs.records import (
     PAUSES_KEPT,
     RESULT_MAX_BYTES,
@@ -32,6 +33,7 @@ from tenure.jobs.records import (
     Step,
     StoredRun,
 )
+from tenure.jobs.recovery import Incident
 from tenure.jobs.rescue import has_ended, rescue
 from tenure.jobs.status import Doubt, JobState, RunFailure, RunPage, RunState
 from tenure.jobs.storage import JobStorage, job_name, queues, slot
@@ -53,7 +55,7 @@ async def job_problems(coordinator: AnyCoordinator) -> list[Problem]:
     storage = JobStorage(coordinator)
     # Take the time before reading, so that a slow read does not make runs look overdue.
     now = storage.now()
-    return health.problems(await status.read_status(storage), now)
+    return [*await recovery.incident_problems(coordinator), *health.problems(await status.read_status(storage), now)]
 
 
 class AsyncJobs:
@@ -255,7 +257,7 @@ class AsyncJobs:
                 "a resolution cannot be changed",
             )
 
-    async def retry(self, name: str, id: RunId, *, version: int | None = None, clear_suspect: bool = False) -> None:
+    async def retry(self, name: str, id: RunId, *, version: int | None = None) -> None:
         """Make a run ready immediately and reset its attempt count, even if it was submitted for a later time.
 
         Completed steps are not repeated, and a step that is in doubt stays in doubt. Retrying a loop or an item also
@@ -263,20 +265,15 @@ class AsyncJobs:
 
         Args:
             version: reassign the run to this version of the job, for example after a rollback.
-            clear_suspect: confirm that the run made no calls during the period in which the store may have lost writes.
-                This clears ``RunState.suspect_since``, so the run's steps are allowed to execute.
 
         Raises:
             UsageError: the run does not exist or has finished.
             Unavailable: a worker is executing the run. Nothing was changed.
         """
         storage, id, wanted = self._storage, id_text(id), None if version is None else version_of(version)
-        arguments.flag(clear_suspect, "clear_suspect")
         for pause_s in OWNER_WAIT_S:
             run = await self._open_run(name, id)
             if run.owner is None or await self._was_abandoned(run):
-                if clear_suspect:
-                    states.clear_suspect(run)
                 if run.item or run.loop:
                     await self._end_retry_pause(name)
                 with contextlib.suppress(VersionConflictError):
@@ -321,7 +318,7 @@ class AsyncJobs:
             UsageError: the run does not exist or has already finished.
         """
         id = id_text(id)
-        run = await self._write_cancellation(name, await self._open_run(name, id, skip_loss_check=True))
+        run = await self._write_cancellation(name, await self._open_run(name, id))
         await self._record_history(name)
         if run is not None and run.state != "cancelled":
             raise UsageError(f"run {id!r} of {name!r} is {run.state}", "it finished before it could be cancelled")
@@ -353,7 +350,6 @@ class AsyncJobs:
 
         async def release(item: StoredRun | None) -> None:
             while item is not None and item.state in ("running", "ready"):
-                item.loss.first_revision = item.loss.first_revision or item.revision
                 try:
                     await storage.apply(item, states.released())
                 except VersionConflictError:
@@ -477,23 +473,43 @@ class AsyncJobs:
 
     # Commands for the whole store.
 
-    async def declare_restore(self, *, since: datetime | None = None, copy: bool = False) -> None:
-        """Declare that tenure's data was restored from a backup or copied. Call this before starting any worker.
+    async def incident(self) -> Incident | None:
+        """Return the open incident, or None. There is one when the store may have lost writes, until you answer it.
 
-        tenure cannot detect every restore by itself. After this call, every run that is currently unfinished or due is
-        marked as suspect, which means that its steps may already have executed without being recorded.
+        Raises:
+            Unavailable: the store is in its grace period, after which it is known whether there is an incident.
+        """
+        return await recovery.read_incident(self._storage)
+
+    async def answer_incident(
+        self, answer: Answer, *, restored_to: datetime | None = None, id: int | None = None
+    ) -> None:
+        """Say what happened to the store, so that held work continues. Stop the workers of the original store first.
+
+        If no incident is open, ``"restored"`` and ``"copy"`` declare one that tenure could not detect.
 
         Args:
-            since: when the backup was taken, as a timezone-aware ``datetime``. If None, each run is suspect from the
-                time of its last write.
-            copy: True if the original is still in use, for example when you copy production to staging. Unfinished runs
-                then wait for an operator.
+            answer: with ``"nothing_lost"``, everything continues, so steps are repeated if that is not true. With
+                ``"restored"``, each step that may have run since ``restored_to`` has an unknown outcome. ``"copy"``
+                cancels all open runs, including those in the outbox, and pauses all jobs.
+            restored_to: the time of the newest write that survived, with a time zone. If in doubt, pass an earlier one.
+            id: the ``Incident.id`` that you have checked, or 0 if none was open.
+
+        Raises:
+            VersionConflictError: ``id`` does not match, because of another answer or another event.
+            UsageError: the answer is ``"nothing_lost"``, but no incident is open.
+            Unavailable: as for ``incident``.
         """
-        if since is not None and (not isinstance(since, datetime) or since.tzinfo is None):
-            raise UsageError(
-                f"since must be a datetime with a time zone, got {since!r}", "set its tzinfo, or omit the argument"
-            )
-        await self._storage.declare_loss(0.0 if since is None else since.timestamp(), arguments.flag(copy, "copy"))
+        changed = await recovery.prepare_answer(self._storage, answer, restored_to, id)
+        if answer == "copy":
+            # Pause first, because the answer releases held loops that began in this copy.
+            await self._storage.for_each(await self.names(), self.pause)
+        await recovery.write_answer(self._storage, answer, changed)
+        if answer == "copy":
+            await OutboxMover(self._storage).drain()
+            runs = [run async for run in self._storage.runs(queues.OPEN)]
+            await self._storage.for_each(runs, lambda run: self._write_cancellation(run.job, run))
+            await self._storage.for_each(sorted({run.job for run in runs}), self._record_history)
 
     async def _registration(self, name: str) -> Registration:
         slot(name)
@@ -503,21 +519,16 @@ class AsyncJobs:
                 return about
         raise _unknown(name)
 
-    async def _open_run(self, name: str, id: str, *, skip_loss_check: bool = False) -> StoredRun:
-        """Read an unfinished run, or raise UsageError.
-
-        With ``skip_loss_check``, this also works while the backend is still determining whether the store lost writes.
-        """
+    async def _open_run(self, name: str, id: str) -> StoredRun:
+        """Read an unfinished run, or raise UsageError."""
         storage = self._storage
-        if not skip_loss_check:
-            await storage.refresh_controls()
         if (run := await storage.find(job_name(name), id)) is None:
             await OutboxMover(storage).move(name, [id])
             run = await storage.find(name, id)
         if run is None or run.finished:
             hint = "it was never submitted, or it has finished" if run is None else f"it is {run.state}"
             raise UsageError(f"job {name!r} has no open run {id!r}", hint)
-        return run if skip_loss_check else await storage.checked(run)
+        return run
 
 
 def _checked_state(state: State | None) -> State | None:
@@ -604,4 +615,5 @@ class Jobs:
     resume = _blocking(AsyncJobs.resume)
     run_now = _blocking(AsyncJobs.run_now)
     forget = _blocking(AsyncJobs.forget)
-    declare_restore = _blocking(AsyncJobs.declare_restore)
+    incident = _blocking(AsyncJobs.incident)
+    answer_incident = _blocking(AsyncJobs.answer_incident)

@@ -101,8 +101,6 @@ def job(coordinator: AnyCoordinator, name: str, settings: JobSettings) -> Blocki
             schedule or ``resources``.
         lease_time: how long it takes until another worker takes over the runs of a frozen or unreachable worker. The
             lease is renewed automatically, so this does not limit the duration of a run.
-        accept_lost_writes: allow steps without ``key_ttl`` on a store that may lose acknowledged writes. Such steps
-            can then execute twice.
 
     Raises:
         UsageError: an argument is invalid, or the function is a coroutine function or a generator.

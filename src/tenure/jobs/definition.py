@@ -84,7 +84,6 @@ class JobSettings(Timing):
     concurrency: int = 4
     item_concurrency: int = 1
     item_rate: float | None = None
-    accept_lost_writes: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -210,7 +209,6 @@ class Definition:
     timeout: float | None = None
     late_after: float = LATE_AFTER_S
     on_error: Callable[..., object] | None = None
-    accept_lost_writes: bool = False
     single_attempt: bool = False
     function: Callable[..., object] = print
     stopping: threading.Event = field(default_factory=threading.Event)
@@ -271,7 +269,6 @@ class Definition:
             abandoned=AbandonedCalls(max(ABANDONED_MAX, 2 * concurrency, 2 * item_concurrency)),
             retention=arguments.duration_ms(given.retention, "retention", 1000, YEARS_MS) / 1000,
             concurrency=1 if timed or shared else concurrency,
-            accept_lost_writes=arguments.flag(given.accept_lost_writes, "accept_lost_writes"),
         )
 
     def copy(self, coordinator: AnyCoordinator | None = None) -> Definition:
@@ -318,7 +315,13 @@ class Definition:
             return ()
         is_held = kind == "run" and self.starts_only_retries
         return due_queues(
-            self.name, kind, self.storage.clocks(), paused=control.paused, scheduled=scheduled, only_retries=is_held
+            self.name,
+            kind,
+            self.storage.clocks(),
+            paused=control.paused,
+            scheduled=scheduled,
+            only_retries=is_held,
+            incident=self.storage.has_incident,
         )
 
     @property

@@ -20,7 +20,7 @@ from tenure.core.errors import CoordinationError, VersionConflictError
 from tenure.core.lease_state import TIMED_OUT
 from tenure.core.runtime import logs
 from tenure.electors.context import AnyLease
-from tenure.jobs import states
+from tenure.jobs import incidents, states
 from tenure.jobs.attempt import hanging
 from tenure.jobs.attempt.calls import job_function
 from tenure.jobs.attempt.claim import Claim, ClaimLost, EndAttempt, Worker
@@ -46,7 +46,6 @@ BLOCKED: Final = (
     "this worker's lease was not renewed in time. Unless the backend was unreachable, a call may have blocked the "
     "process, such as C code that holds the GIL: increase lease_time, or make that call in a subprocess"
 )
-COPIED: Final = "the store is a copy, and this run may still be running in the original: retry it here, or cancel it"
 
 Outcome = EndAttempt | ClaimLost | None
 """Why an attempt ended early, or None if it completed the run."""
@@ -98,7 +97,9 @@ async def _end_bypass(job: Definition, run: StoredRun) -> bool:
 
 
 def may_claim(job: Definition, run: StoredRun) -> bool:
-    """Return whether this worker's job version and the job's pause state allow claiming the run when it is due."""
+    """Return whether this worker's job version, pauses and incidents allow claiming the run when it is due."""
+    if run.work.held and job.io.has_incident:
+        return False
     return run.version <= job.version and not job.io.control(job.name).blocks_run(
         job.version, run.origin.bypassed_pause
     )
@@ -147,6 +148,8 @@ async def claim_run(
     """Claim a run that is new or has passed ``check_claimable``. The caller must ``close`` the claim."""
     storage = job.io
     await storage.refresh_controls(worker.controls_age_s)
+    # This raises during the grace period after a crash or failover, in which an attempt could not begin.
+    await storage.incidents()
     hanging_s = await hanging.delay_s(job, run)
     if not worker.accepts_work(job) or not may_claim(job, run):
         return Disposition("not_now")
@@ -188,7 +191,8 @@ async def execute(
     job.attempts_since_sweep += 1
     try:
         # The store may have lost writes between the read and the claim.
-        states.mark_suspect(run, await storage.losses())
+        known = await storage.incidents()
+        claim.exposure = incidents.exposure(run, known, storage.control(job.name).scanned_at, job.retention)
         supervisor = CallSupervisor(claim, runner)
         if (ended := await _call(supervisor, loop_body)) is None:
             succeeded()
@@ -210,6 +214,8 @@ async def execute(
 async def _call(supervisor: CallSupervisor, loop_body: LoopBody | None) -> EndAttempt | None:
     claim = supervisor.claim
     job, run = claim.job, claim.run
+    if claim.exposure and (transition := _after_lost_writes(claim)) is not None:
+        return EndAttempt(transition)
     if (refusal := _refusal(job, run)) is not None:
         return EndAttempt(states.rejected(run, refusal))
     if run.origin.loop and loop_body is not None and not claim.exhausted:
@@ -217,17 +223,24 @@ async def _call(supervisor: CallSupervisor, loop_body: LoopBody | None) -> EndAt
     return await supervisor.call(run.work, job_function)
 
 
+def _after_lost_writes(claim: Claim) -> states.Transition | None:
+    """Return how the attempt must end if an incident forbids calling the run's function."""
+    run = claim.run
+    verdict = incidents.verdict(claim.exposure, single_attempt=run.origin.single_attempt)
+    if verdict == "hold":
+        return states.held(run, counted=not claim.exhausted)
+    if verdict == "fail":
+        since = run_id(int(claim.exposure[0].since) * 1000)
+        return states.rejected(run, f"this run may have run already, because the store has lost writes since {since}")
+    return states.cancelled() if verdict == "cancel" else None
+
+
 def _refusal(job: Definition, run: StoredRun) -> str | None:
     """Return an error message if it is unsafe to call the job's function for this run, or None."""
     origin, advice = run.origin, "deploy the old code to finish it, or cancel it"
-    if run.loss.copied:
-        return COPIED
     if origin.single_attempt != job.single_attempt:
         was, now = ("a schedule", "a job") if origin.single_attempt else ("a job", "a schedule")
         return f"this run belongs to {was}, but {job.name!r} is now {now}: {advice}"
-    if origin.single_attempt and run.loss.suspect_since is not None:
-        since = run_id(int(run.loss.suspect_since) * 1000)
-        return f"this run may have run already, because the store may have lost writes since {since}"
     if origin.loop is None:
         origin.loop = job.each is not None
     if (origin.loop or run.item is not None) != (job.each is not None):

@@ -13,7 +13,7 @@ from typing import Final, Literal, NamedTuple, get_args
 from tenure.core.problems import Problem, problem
 from tenure.core.values import moment
 from tenure.jobs import states
-from tenure.jobs.records import HANGING_MAX, Skip, StoredRun
+from tenure.jobs.records import HANGING_MAX, StoredRun
 from tenure.jobs.status import JobStatus
 from tenure.jobs.times import run_id
 
@@ -62,7 +62,6 @@ def findings(job: JobStatus, now: float) -> list[Diagnosis]:
         _late_request,
         _no_slot,
         _late_outbox,
-        _lost_times,
         _in_doubt,
         _duplicates,
         _saturated,
@@ -77,7 +76,7 @@ def findings(job: JobStatus, now: float) -> list[Diagnosis]:
 
 
 def _resumed_at(job: JobStatus) -> float:
-    return max((pause.end_ms or 0 for pause in job.control.pauses), default=0) / 1000
+    return max([job.held_until, *((pause.end_ms or 0) / 1000 for pause in job.control.pauses)])
 
 
 def _is_paused(job: JobStatus, run: StoredRun) -> bool:
@@ -255,23 +254,6 @@ def _late_outbox(job: JobStatus, now: float) -> Iterator[Diagnosis]:
         count, since = job.outbox
         why = _missing_worker(job) or "Its workers are behind, or run an older release."
         yield Diagnosis("overdue", since, f"{_in_outbox(count)}, the oldest for {now - since:.0f} s. {why}", count)
-
-
-def _lost_times_message(skip: Skip) -> str:
-    first, last = run_id(skip.first_ms), run_id(skip.last_ms)
-    times = last if skip.first_ms == skip.last_ms else f"{first} to {last}"
-    return (
-        f"The store may have lost writes, so the work scheduled for {times} may not have run or finished. "
-        "Check whether it was done. If not, 'tenure jobs run' starts a new run with new idempotency keys."
-    )
-
-
-def _lost_times(job: JobStatus, now: float) -> Iterator[Diagnosis]:
-    if job.next_ms is None or not job.cursor.skipped or any(run.owner is not None for run in job.open):
-        return
-    skip = job.cursor.skipped[-1]
-    if skip.reason == "lost_writes" and all(run.ended <= skip.last_ms / 1000 for run in job.history.runs):
-        yield Diagnosis("overdue", skip.first_ms / 1000, _lost_times_message(skip))
 
 
 def _in_doubt(job: JobStatus, now: float) -> Iterator[Diagnosis]:

@@ -103,8 +103,7 @@ class _Retries:
         (taken,) = await storage.take([Want("", due, job.version, limit)])
         self.next_due_at = storage.now() + taken.next_in_s
         self.next_at = min(self.next_at, self.next_due_at)
-        runs = [await storage.checked(run) for run in readable_runs(taken.records)]
-        return [run for run in runs if await check_claimable(job, self._worker, run) is None]
+        return [run for run in readable_runs(taken.records) if await check_claimable(job, self._worker, run) is None]
 
     async def _may_take(self) -> bool:
         job, storage = self._job, self._storage
@@ -352,8 +351,11 @@ class Items:
         elif isinstance(ended := task.result(), EndAttempt) and not claim.run.finished:
             if (due := states.ready_at(claim.run)) is not None:
                 self._retries.next_at = min(self._retries.next_at, due)
-            if ended.transition.event != "handed_back":
+            if ended.transition.event not in ("handed_back", "held"):
                 self._slow_down(claim.run, ended, first)
+            elif claim.run.work.held and first and self._loop is not None and not self._loop.exhausted:
+                # The remaining items would only be held too.
+                self._stop(EndAttempt(states.held(self._loop.claim.run)))
 
     def _slow_down(self, run: StoredRun, ended: EndAttempt, first: bool) -> None:
         loop, now = self._loop, self._storage.now()
@@ -428,7 +430,8 @@ async def run_loop(supervisor: CallSupervisor) -> EndAttempt | None:
     """The body of a loop's attempt. Returns None once every item has had its first attempt. May raise ClaimLost."""
     claim, storage = supervisor.claim, supervisor.claim.storage
     try:
-        await run_items(claim.job, claim.worker, supervisor.runner, claim.resources, Loop(supervisor))
+        await run_items(claim.job, claim.worker, supervisor.runner, claim.resources, loop := Loop(supervisor))
+        await loop.note_full_scan()
     except EndAttempt as ended:
         return ended
     except CoordinationError as error:

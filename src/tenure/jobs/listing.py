@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
 import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from tenure.core.errors import Unavailable
 from tenure.core.index import NUMBER_MAX, TAKE_MAX, Indexed, QueueSize
 from tenure.jobs import states
 from tenure.jobs.records import StoredRun
@@ -114,26 +112,12 @@ async def _fronts(storage: JobStorage, prefix: str, limit: float) -> Mapping[str
 
 
 async def with_pending_changes(storage: JobStorage, runs: list[StoredRun]) -> list[StoredRun]:
-    """Update runs for display: flag those whose writes may have been lost, and clear the claims of dead workers.
-
-    These changes are made in memory only. They are stored when a worker next claims the run.
-    """
-    await _mark_suspects(storage, runs)
+    """Clear the claims of dead workers, in memory only."""
     owners = {(run.owner.name, run.owner.token): run.owner for run in runs if run.owner is not None}
     dead = {(owner.name, owner.token) for owner in await storage.unlisted(owners.values())}
     return [
         states.without_owner(run) if run.owner and (run.owner.name, run.owner.token) in dead else run for run in runs
     ]
-
-
-async def _mark_suspects(storage: JobStorage, runs: list[StoredRun]) -> None:
-    if read := [run for run in runs if run.revision and not run.finished]:
-        # During the grace period after a failover, it is not yet known whether writes were lost.
-        with contextlib.suppress(Unavailable):
-            await storage.refresh_controls()
-            losses = await storage.losses()
-            for run in read:
-                states.mark_suspect(run, losses)
 
 
 async def finished_runs(storage: JobStorage, job: str) -> list[StoredRun]:

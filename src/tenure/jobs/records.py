@@ -21,7 +21,7 @@ OncePer = Literal["run", "item"]
 SkipReason = Literal["paused", "missed", "lost_writes"]
 
 RESULT_MAX_BYTES: Final = 4096
-# The value stored for ``key_ttl=math.inf``, because JSON cannot represent infinity.
+# The value stored for ``at_least_once`` and ``key_ttl=math.inf``, because JSON cannot represent infinity.
 FOREVER_S: Final = 316_224_000_000
 ERROR_MAX_CHARACTERS: Final = 300
 TRACEBACK_MAX_CHARACTERS: Final = 3000
@@ -108,7 +108,7 @@ class Step(Part):
         result_missing: the step is done, but its result could not be stored.
         first_sent: when the first call was made. Only set if the result is missing and can be fetched by repeating the
             call with the same key.
-        checked_until: possible lost writes up to this time have already been taken into account for this step.
+        checked_until: the ``LostPeriod.ended`` of the latest period in which the step is assumed to have made a call.
     """
 
     key: str
@@ -159,6 +159,7 @@ class Origin(Group):
         unverified: the run was created by a schedule, and no worker has checked yet whether it is a stale duplicate of
             a run that has already finished.
         outbox_written: when the outbox row was inserted, for a run that was submitted in a transaction.
+        delayed_until: the earliest start of a run that was submitted with a delay, or 0.
         traceparent: the W3C trace context in which the run was submitted.
     """
 
@@ -169,6 +170,7 @@ class Origin(Group):
     bypassed_pause: int | None = None
     unverified: bool = False
     outbox_written: float | None = None
+    delayed_until: float = 0.0
     traceparent: str | None = None
     made_up: bool = False
 
@@ -182,6 +184,7 @@ class Work(Group):
         attempt: the total number of attempts started.
         deaths: how many workers have died during an attempt since the last progress.
         interrupted: the latest attempt ended with the death of its worker, and no other worker has reacted yet.
+        held: the latest attempt was stopped by an incident, so the run waits for the answer.
         failing_since: the time of the first failed attempt since the last progress.
         no_slot_since: since when the attempts have ended because they got no slot of a ``Limit``.
     """
@@ -191,6 +194,7 @@ class Work(Group):
     attempt: int = 0
     deaths: int = 0
     interrupted: bool = False
+    held: bool = False
     failing_since: float | None = None
     no_slot_since: float | None = None
 
@@ -218,24 +222,6 @@ class Execution(Group):
     node_id: str | None = None
     token: int = 0
     has_hung: bool = False
-
-
-@dataclass
-class LossCheck(Group):
-    """Whether the store may have lost writes to a run.
-
-    Attributes:
-        first_revision: the version with which the record was created. Filled in when it is first read.
-        suspect_since: the store may have lost writes to this run from this time on.
-        checked_until: ``suspect_since`` already reflects possible write losses up to this time.
-        copied: the record is in a logical copy of the store, and no operator has confirmed that the run should continue
-            here.
-    """
-
-    first_revision: int = 0
-    suspect_since: float | None = None
-    checked_until: float = 0.0
-    copied: bool = False
 
 
 @dataclass
@@ -299,6 +285,7 @@ class StoredRun(Stored):
         seen: when a later loop last skipped this finished item.
         failures: the most recent failed attempts, oldest first.
         trimmed: the run has finished, and its arguments and step results were dropped to save space.
+        first_revision: the version with which the open run, or an item's loop, was created.
         loop, item: set for a loop that has started, and for one of its items.
         key: the key of the record, or an empty string until it is first needed.
         stub: only the run's identity and outcome are stored, to save space.
@@ -325,7 +312,7 @@ class StoredRun(Stored):
     origin: Origin = field(default_factory=Origin)
     work: Work = field(default_factory=Work)
     execution: Execution = field(default_factory=Execution)
-    loss: LossCheck = field(default_factory=LossCheck)
+    first_revision: int = 0
     loop: LoopProgress | None = None
     item: LoopItem | None = None
     trimmed: bool = False
@@ -387,8 +374,6 @@ class Registration(Stored):
         times: the schedule in human-readable form. Celery beat and APScheduler entries set this, but not ``every_ms``
             or ``cron``.
         owner: for a Celery beat or APScheduler entry, the lease name that the scheduler holds.
-        was_durable: a worker has seen the store guarantee durable writes, so a current lack of durability is probably
-            temporary.
     """
 
     name: str
@@ -401,7 +386,6 @@ class Registration(Stored):
     version: int | None = None
     owner: str | None = None
     resources: list[str] = field(default_factory=list)
-    was_durable: bool = False
     late_after: float = LATE_AFTER_S
     timeout: float | None = None
     once_per: OncePer | None = None
@@ -426,6 +410,7 @@ class Control(Stored):
         make_up_ms: the times that ``run_now`` was asked to make up. Only those that are still skipped count.
         cancelling: the keys of runs that their workers should cancel, because the operator's own write kept conflicting
             with the worker's.
+        scanned_at: when the first loop with ``once_per="item"`` after the answer to an incident reached its last item.
     """
 
     pauses: list[Pause] = field(default_factory=list)
@@ -433,6 +418,7 @@ class Control(Stored):
     requested_ms: int = 0
     cancelling: list[str] = field(default_factory=list)
     make_up_ms: list[int] = field(default_factory=list)
+    scanned_at: float = 0.0
 
     @property
     def paused_since_ms(self) -> int | None:
@@ -607,20 +593,32 @@ class WorkerRecord(Stored):
 
 
 @dataclass
-class DeclaredLoss(Part):
-    """The stored form of a ``tenure.core.backend.Loss``, which is a period in which writes may have been lost.
+class LostPeriod(Part):
+    """A period whose writes the store may have lost. See ``tenure.core.backend.Loss`` and ``incidents.py``.
 
-    In the newest entry, ``first_version`` is 0, which stands for the version of the record that contains it.
+    Attributes:
+        first_version: 0 stands for the version of the record that contains this period.
+        ended: when an operator answered, until which the original store may have been serving.
     """
 
     since: float
     until: float
-    copy: bool = False
     first_version: int = 0
+    ended: float = 0.0
+    copy: bool = False
 
 
 @dataclass
-class DeclaredLosses(Stored):
-    """The restores and copies that operators have declared, oldest first."""
+class IncidentLog(Stored):
+    """What operators have said about the events in which the store may have lost writes.
 
-    losses: list[DeclaredLoss] = field(default_factory=list)
+    Attributes:
+        answered: the ``first_version`` of each of the backend's losses that has an answer.
+        noticed: an unanswered loss that a worker has found, and that the backend does not know.
+        periods: the incidents that were answered as a restore or a copy, oldest first.
+    """
+
+    answered: list[int] = field(default_factory=list)
+    answered_at: float = 0.0
+    noticed: LostPeriod | None = None
+    periods: list[LostPeriod] = field(default_factory=list)

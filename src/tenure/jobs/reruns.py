@@ -20,8 +20,7 @@ from tenure.jobs.times import Plan, ms_of, run_id, zone_of
 
 
 async def _may_have_lost_writes(storage: JobStorage, since: float) -> bool:
-    await storage.refresh_controls()
-    return any(loss.until >= since for loss in await storage.losses())
+    return any(period.ended >= since for period in (await storage.read_incidents()).periods)
 
 
 async def rerun(storage: JobStorage, job: str, id: str) -> None:

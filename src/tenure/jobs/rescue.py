@@ -39,7 +39,7 @@ async def rescue(storage: JobStorage, run: StoredRun, held: str = "") -> bool:
             await storage.discard(run.key, run.revision)
             return False
         pooled = POOLER_WARNING in storage.backend.promises.warnings
-        await storage.apply(await storage.checked(run), states.worker_lost(run, storage.now(), pooled=pooled))
+        await storage.apply(run, states.worker_lost(run, storage.now(), pooled=pooled))
     except VersionConflictError:
         return False
     finally:

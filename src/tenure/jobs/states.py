@@ -7,19 +7,16 @@ logs it. See ``docs/jobs.md`` for the state diagram.
 from __future__ import annotations
 
 import copy
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Final, Literal, NamedTuple
 
-from tenure.core.backend import Loss
 from tenure.jobs.codec import size_of
 from tenure.jobs.records import (
     HANGING_MAX,
     Execution,
     Failure,
     LoopItem,
-    LossCheck,
-    Origin,
     Owner,
     Resolution,
     State,
@@ -39,6 +36,7 @@ Event = Literal[
     "marked_in_doubt",
     "postponed",
     "handed_back",
+    "held",
     "abandoned",
     "released",
     "worker_lost",
@@ -63,6 +61,7 @@ SOURCES: Final[dict[Event, tuple[State, ...]]] = {
     "marked_in_doubt": _CLAIMED,
     "postponed": _CLAIMED,
     "handed_back": _CLAIMED,
+    "held": _CLAIMED,
     "abandoned": _CLAIMED,
     "released": ("ready", *_CLAIMED),
     "worker_lost": _CLAIMED,
@@ -85,6 +84,7 @@ BRIEF_ERROR_MAX_CHARACTERS: Final = 80
 VALUES_KEPT_BYTES: Final = 512
 STEPS_KEPT: Final = 10
 NO_SLOT: Final = "waiting for a free slot of a Limit"
+HELD: Final = "held because the store may have lost writes: see 'tenure incident'"
 WORKER_LOST: Final = (
     "its worker died or lost its lease (in an outage, or because C code held the GIL; if so, increase lease_time)"
 )
@@ -171,25 +171,21 @@ def is_slowed_down(run: StoredRun) -> bool:
 
 def delay(run: StoredRun, until: float) -> None:
     """Delay a new run until the given time."""
-    run.state, run.wake_at = "scheduled", until
+    run.state, run.wake_at, run.origin.delayed_until = "scheduled", until, until
 
 
 def new_item(loop: StoredRun, item: Item, now: float) -> StoredRun:
-    """Return the run that processes one item of a loop.
-
-    If the store may have lost writes to the loop, it may also have lost this run, so the run inherits that suspicion.
-    """
+    """Return the run that processes one item of a loop. Its origin makes the loop's incidents affect it too."""
     assert loop.loop is not None
-    origin = loop.origin
     return StoredRun(
         f"{loop.id}:{item_text(item)}",
         loop.instance,
         round(now, 6),
         loop.version,
         args=loop.args,
-        origin=Origin(due_ms=origin.due_ms, bypassed_pause=origin.bypassed_pause, traceparent=origin.traceparent),
+        origin=replace(loop.origin, loop=False),
         execution=Execution(token=loop.execution.token),
-        loss=LossCheck(0, loop.loss.suspect_since, loop.loss.checked_until),
+        first_revision=loop.first_revision,
         item=LoopItem(item, loop.id, loop.loop.once_per, loop.created),
         job=loop.job,
     )
@@ -272,6 +268,11 @@ def postponed(run: StoredRun, reason: str, until: float) -> Transition:
 def handed_back(run: StoredRun) -> Transition:
     """The attempt stops between two steps or items, and the run returns to its place in the queue."""
     return Transition("handed_back", "ready", _not_counted(run))
+
+
+def held(run: StoredRun, *, counted: bool = True) -> Transition:
+    """The attempt stops because of an incident, and the run stays out of the workers' reach until the answer."""
+    return Transition("held", "ready", _not_counted(run) if counted else run.work.attempts, HELD)
 
 
 def abandoned(run: StoredRun) -> Transition:
@@ -366,6 +367,7 @@ def apply(run: StoredRun, transition: Transition, now: float) -> None:
         _note_claim(run.execution, transition, now)
     elif event == "retried":
         _reset_failures(run)
+        run.origin.delayed_until = min(run.origin.delayed_until, now)
     run.state, run.error, run.wake_at, run.owner = transition.state, error, transition.wake_at, transition.owner
     run.version = transition.version or run.version
     if _is_final(run):
@@ -384,7 +386,7 @@ def _count(run: StoredRun, transition: Transition) -> None:
         work.deaths += 1
     elif event == "retried" or (event == "resolved" and not transition.attempts):
         work.deaths = 0
-    work.attempts, work.interrupted = transition.attempts, event == "worker_lost"
+    work.attempts, work.interrupted, work.held = transition.attempts, event == "worker_lost", event == "held"
 
 
 def _note_claim(execution: Execution, transition: Transition, now: float) -> None:
@@ -407,7 +409,7 @@ def _note_failure(run: StoredRun, transition: Transition, error: str, now: float
 
 def _reset_failures(run: StoredRun) -> None:
     """Reset the run's failure state when an operator retries it."""
-    run.work.failing_since, run.loss.copied = None, run.loss.copied and run.state != "failed"
+    run.work.failing_since = None
     has_items = run.loop is not None and (run.loop.after is not None or run.loop.pending or run.loop.rerun_at)
     if run.item is None and not has_items and not run.work.steps:
         run.origin.loop = run.loop = None
@@ -416,13 +418,12 @@ def _reset_failures(run: StoredRun) -> None:
 def _finish(run: StoredRun, event: Event, now: float) -> None:
     """Mark the run as finished, and drop everything that is not needed for deduplication or display."""
     steps = run.work.steps
-    run.ended, run.origin = now, replace(run.origin, traceparent=None)
+    run.ended, run.first_revision, run.origin = now, 0, replace(run.origin, traceparent=None, delayed_until=0.0)
     if event == "released" and run.item is not None and run.item.once_per == "item":
         run.work, run.item = Work(steps, attempt=run.work.attempt), replace(run.item, released=True)
         return
     # A cancelled run also keeps its unfinished steps, because an operator may need to complete or undo them manually.
     run.work = Work(steps if run.state == "cancelled" else {name: step for name, step in steps.items() if step.done})
-    run.loss = LossCheck()
     if run.loop is not None:
         run.loop = replace(run.loop, pending=[], misses=0, pauses=0, slowed=False)
 
@@ -494,40 +495,3 @@ def merge(run: StoredRun, work: Work, private: StoredRun) -> None:
     run.work = work
     if private.state == "running":
         run.state = "running"
-
-
-# Handling of lost writes.
-
-
-def mark_suspect(run: StoredRun, losses: Iterable[Loss]) -> None:
-    """Set ``suspect_since`` if the run was unfinished or due at a time when the store may have lost writes.
-
-    Once ``suspect_since`` is set, later losses do not change it.
-    """
-    check = run.loss
-    for loss in losses:
-        if run.finished or loss.until <= check.checked_until or (since := _exposed_since(run, loss)) is None:
-            continue
-        # A run that was not due yet cannot have started. If this database is a copy, still flag the run, because it may
-        # also execute in the original.
-        due = run.wake_at or 0.0 if run.state == "scheduled" else 0.0
-        if due <= loss.until and check.suspect_since is None:
-            check.suspect_since = min(max(loss.since, since, due), loss.until)
-        check.checked_until, check.copied = loss.until, check.copied or loss.copy
-
-
-def _exposed_since(run: StoredRun, loss: Loss) -> float | None:
-    """Return the time from which ``loss`` can have included writes to the run, or None if it cannot."""
-    if 0 < (run.loss.first_revision or run.revision) < loss.first_version:
-        return run.updated if run.revision < loss.first_version else run.created
-    # If the store lost a run entirely, it can be recreated from its schedule or outbox row. In that case, the run may
-    # have existed since its scheduled time or since the row was inserted.
-    origin = run.origin.outbox_written if run.origin.due_ms is None else run.origin.due_ms / 1000
-    return origin if origin is not None and run.item is None and origin <= loss.until else None
-
-
-def clear_suspect(run: StoredRun) -> None:
-    """Undo ``mark_suspect`` after an operator has confirmed that no step ran while the store was losing writes."""
-    run.loss.suspect_since, run.loss.copied = None, False
-    for step in run.work.steps.values():
-        step.intents = [intent for intent in step.intents if intent.node_id]

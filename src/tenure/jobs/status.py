@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
+import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any, Final, Literal
 
+from tenure.core.errors import Unavailable
 from tenure.core.values import LeaseInfo, moment
 from tenure.jobs import listing, states
 from tenure.jobs.codec import S, Unreadable
@@ -119,7 +122,6 @@ class RunState:
         doubt: the call that an operator must resolve, if the state is ``"in_doubt"``. It is also set for a failed or
             cancelled run whose last call has an unknown outcome.
         created: when the run was submitted, or None once it has finished.
-        suspect_since: the store may have lost writes to this run from this time on.
         due: when a delayed or waiting run becomes ready.
         traceback: the files, lines and functions of the last failed attempt. It is kept even if a later attempt
             succeeds.
@@ -142,7 +144,6 @@ class RunState:
     error: str | None
     doubt: Doubt | None
     created: datetime | None = None
-    suspect_since: datetime | None = None
     due: datetime | None = None
     traceback: str | None = None
     items: int = 0
@@ -278,6 +279,7 @@ class JobStatus:
         outbox: the number of this job's submissions in the outbox, and when the oldest was inserted.
         unreadable: the error message, if some of the job's records could not be decoded.
         in_grace_period: the store grants no leases after a crash or failover, so workers cannot register yet.
+        held_until: when the latest incident was answered, or infinity while an open one holds the job's work.
     """
 
     about: Registration
@@ -295,6 +297,7 @@ class JobStatus:
     outbox: tuple[int, float] | None = None
     unreadable: str | None = None
     in_grace_period: bool = False
+    held_until: float = 0.0
 
     @property
     def name(self) -> str:
@@ -353,7 +356,17 @@ async def read_status(storage: JobStorage, name: str | None = None, limit: float
         job.unreadable = unreadable.get(key)
         await _add_newest_run(storage, job)
     await _add_hanging_calls(storage, jobs)
+    await _add_incident(storage, jobs.values())
     return sorted(jobs.values(), key=lambda job: job.name)
+
+
+async def _add_incident(storage: JobStorage, jobs: Iterable[JobStatus]) -> None:
+    """An incident is a problem of the store, so the work that it holds must not also count as late."""
+    with contextlib.suppress(Unavailable):
+        found = await storage.read_incidents()
+        for job in jobs:
+            holds = job.about.kind == "schedule" or any(run.work.held for run in job.open)
+            job.held_until = math.inf if found.open and holds else found.answered_at
 
 
 async def _read_each(storage: JobStorage, kind: type[S], name: str | None, problems: UnreadableRecords) -> dict[str, S]:
@@ -522,7 +535,6 @@ def run_state(run: StoredRun, item_counts: ItemCounts | None = None) -> RunState
         run.error,
         open_call(run) if run.state in ("in_doubt", "failed", "cancelled") else None,
         None if run.finished else moment(run.created),
-        None if run.finished or run.loss.suspect_since is None else moment(run.loss.suspect_since),
         moment(run.wake_at) if run.state in ("scheduled", "waiting") and run.wake_at else None,
         run.traceback,
         run.loop.items if run.loop else 0,

@@ -12,7 +12,6 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
-from tenure.core.backend import Loss
 from tenure.core.errors import VersionConflictError
 from tenure.core.runtime import logs
 from tenure.electors.context import AnyLease
@@ -22,6 +21,7 @@ from tenure.jobs.attempt.runners import Runner
 from tenure.jobs.codec import NewerFormat
 from tenure.jobs.definition import Definition
 from tenure.jobs.executor import Disposition, holding, may_claim
+from tenure.jobs.incidents import Incidents
 from tenure.jobs.records import MAKE_UP_MAX, SKIPS_KEPT, Control, Cursor, Registration, Skip, SkipReason, StoredRun
 from tenure.jobs.storage import JobStorage, run_key
 from tenure.jobs.times import Plan, ms_of, run_id
@@ -57,10 +57,11 @@ class Tick(NamedTuple):
     again_at: float
 
 
-def gaps_of(control: Control, losses: Sequence[Loss]) -> list[Gap]:
+def gaps_of(control: Control, incidents: Incidents, *, single_attempt: bool) -> list[Gap]:
     pauses = [Gap(each.start_ms - 1, each.end_ms or _FOREVER_MS, "paused") for each in control.pauses]
-    # The lost writes may have included catch-up runs for any earlier time, so this gap starts at 0.
-    return [*pauses, *(Gap(0, ms_of(loss.until), "lost_writes") for loss in losses)]
+    # The lost writes may have included catch-up runs for any earlier time, so these gaps start at 0.
+    lost = [Gap(0, ms_of(each.ended), "lost_writes") for each in incidents.answered if single_attempt or each.copy]
+    return [*pauses, *lost]
 
 
 def decide(plan: Plan, last_ms: int, now_ms: int, gaps: Sequence[Gap], waiting_since_ms: int) -> Decision:
@@ -112,8 +113,6 @@ async def register(job: Definition, storage: JobStorage, *, first: bool) -> None
     # read.
     with contextlib.suppress(NewerFormat):
         before = await storage.read(Registration, job.name)
-        storage.shared.was_durable |= before is not None and before.was_durable
-        wanted.was_durable = not storage.may_lose_writes() or storage.shared.was_durable
         if job.plan is not None:
             await _start_cursor(job, storage, job.plan, before if first else None)
         if before != wanted:
@@ -124,9 +123,9 @@ async def _start_cursor(job: Definition, storage: JobStorage, plan: Plan, before
     """Create or update the cursor. ``before`` is the stored registration, if the job has just been started."""
     while True:
         # This request also gives a Raft client the server's time, which is needed below.
-        losses = await storage.losses()
+        lost_ms = ms_of((await storage.incidents()).lost_until)
         found, now_ms = await storage.read(Cursor, job.name), ms_of(storage.now())
-        cursor = replace(found) if found else _new_cursor(job, losses)
+        cursor = replace(found) if found else _new_cursor(job, lost_ms)
         if found and before and _starts_anew(plan, before, found, now_ms):
             cursor.last_ms = max(cursor.last_ms, now_ms)
         cursor.next_ms = plan.after(cursor.last_ms)
@@ -144,7 +143,7 @@ def _starts_anew(plan: Plan, before: Registration, cursor: Cursor, now_ms: int) 
     return before.times != str(plan) and (before.times is None or (cursor.next_ms or 0) > now_ms)
 
 
-def _new_cursor(job: Definition, losses: Sequence[Loss]) -> Cursor:
+def _new_cursor(job: Definition, lost_ms: int) -> Cursor:
     """Create a cursor at the time the job was started, or at the last known position if the cursor was lost.
 
     The start time uses the server's clock, because a worker with a slow clock would otherwise catch up on runs from
@@ -154,7 +153,7 @@ def _new_cursor(job: Definition, losses: Sequence[Loss]) -> Cursor:
     running_s = 0.0 if job.started_at is None else storage.monotonic() - job.started_at
     start_ms = ms_of(storage.now() - running_s)
     seen_ms = job.cursor_ms or start_ms
-    if job.plan is None or job.cursor_ms is None or not any(ms_of(loss.until) >= seen_ms for loss in losses):
+    if job.plan is None or job.cursor_ms is None or lost_ms < seen_ms:
         # No lost writes were detected, but other workers may have executed later runs. A ``tenure.scheduled`` function
         # must never repeat a run, so its cursor is not moved back to the last known position.
         return Cursor(start_ms if job.single_attempt else min(seen_ms, start_ms))
@@ -194,7 +193,7 @@ async def tick(job: Definition, worker: Worker, runner: Runner, waiting_since_ms
 
 
 def _is_paused(job: Definition) -> bool:
-    return job.io.control(job.name).blocks_run(job.version)
+    return job.io.control(job.name).blocks_run(job.version) or (job.single_attempt and job.io.has_incident)
 
 
 async def _next(job: Definition, waiting_since_ms: int) -> tuple[Cursor, StoredRun | None]:
@@ -212,13 +211,14 @@ async def _decide(job: Definition, waiting_since_ms: int) -> tuple[Cursor, Decis
     storage, plan = job.io, job.plan
     assert plan is not None
     found = await storage.read(Cursor, job.name)
-    control, losses = storage.control(job.name), await storage.losses()
-    cursor = found or _new_cursor(job, losses)
-    await _rewind_if_lost(job, cursor, losses)
+    incidents = await storage.incidents()
+    control, lost_ms = storage.control(job.name), ms_of(incidents.lost_until)
+    cursor = found or _new_cursor(job, lost_ms)
+    await _rewind_if_lost(job, cursor, lost_ms)
     _remember_cursor(job, cursor)
     decision, run = Decision(None, cursor.last_ms, []), None
-    if not _is_paused(job):
-        gaps = gaps_of(control, losses if job.single_attempt else ())
+    if not control.blocks_run(job.version) and not (job.single_attempt and incidents.open):
+        gaps = gaps_of(control, incidents, single_attempt=job.single_attempt)
         decision = decide(plan, cursor.last_ms, ms_of(storage.earliest()), gaps, waiting_since_ms)
     if decision.due_ms is not None:
         run = job.new_run(run_id(decision.due_ms))
@@ -233,21 +233,20 @@ async def _decide(job: Definition, waiting_since_ms: int) -> tuple[Cursor, Decis
         run.origin.due_ms, run.origin.made_up = wanted[0], True
     if run is not None:
         run.origin.unverified = True
-        states.mark_suspect(run, losses)
     return cursor, decision, run
 
 
-async def _rewind_if_lost(job: Definition, cursor: Cursor, losses: Sequence[Loss]) -> None:
-    if await _newest_was_lost(job, cursor, cursor.last_ms, losses):
+async def _rewind_if_lost(job: Definition, cursor: Cursor, lost_ms: int) -> None:
+    if await _newest_was_lost(job, cursor, cursor.last_ms, lost_ms):
         cursor.last_ms, cursor.newest = cursor.last_ms - 1, None
-    elif await _newest_was_lost(job, cursor, cursor.followed_ms, losses):
+    elif await _newest_was_lost(job, cursor, cursor.followed_ms, lost_ms):
         # Move back to before the ``run_now`` request, which can be 1 ms earlier than the time in its run's id.
         cursor.followed_ms, cursor.newest = cursor.followed_ms - 2, None
 
 
-async def _newest_was_lost(job: Definition, cursor: Cursor, due_ms: int, losses: Sequence[Loss]) -> bool:
+async def _newest_was_lost(job: Definition, cursor: Cursor, due_ms: int, lost_ms: int) -> bool:
     """Return whether the newest run was due at ``due_ms``, and the store lost it but kept the cursor update."""
-    if cursor.newest != run_id(due_ms) or not any(ms_of(loss.until) >= due_ms for loss in losses):
+    if cursor.newest != run_id(due_ms) or lost_ms < due_ms:
         return False
     return await job.io.peek(run_key(job.name, cursor.newest)) is None
 
@@ -261,7 +260,7 @@ async def _start(
     cursor, decision, run = await _decide(job, waiting_since_ms)
     if run is None or job.stopping.is_set():
         return Disposition("taken")
-    previous = None if cursor.newest is None else await storage.load(run_key(job.name, cursor.newest))
+    previous = None if cursor.newest is None else await storage.peek(run_key(job.name, cursor.newest))
     if previous is not None and (outcome := await _finish_previous(job, worker, runner, resources, previous)):
         return outcome
     if job.starts_only_retries:
@@ -269,7 +268,7 @@ async def _start(
     created = await storage.create(run, wake=False)
     if not await _advance(job, cursor, decision, run):
         return Disposition("taken")
-    found = run if created else await storage.load(run.key)
+    found = run if created else await storage.peek(run.key)
     if found is None:
         return Disposition("taken")
     # This worker has just advanced the cursor to the run.
@@ -284,7 +283,7 @@ async def _finish_previous(
     if previous.finished:
         # The previous run's worker may have died before adding it to the history.
         job.io.note_for_history(previous)
-    elif may_claim(job, previous) and states.is_slowed_down(previous):
+    elif (previous.work.held and job.io.has_incident) or (may_claim(job, previous) and states.is_slowed_down(previous)):
         return Disposition("not_now")
     elif may_claim(job, previous) and previous.state in ("ready", "running"):
         outcome = await attempt(job, worker, runner, previous, resources)

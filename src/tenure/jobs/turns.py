@@ -37,7 +37,7 @@ async def attempt(
     """
     if slot is not None and run.work.attempt and not await slot.wait():
         return Disposition("not_now")
-    if run.revision and (refusal := await check_claimable(job, worker, await job.io.checked(run))) is not None:
+    if run.revision and (refusal := await check_claimable(job, worker, run)) is not None:
         return refusal
     if not isinstance(claim := await claim_run(job, worker, run, resources), Claim):
         return claim

@@ -37,7 +37,6 @@ from tenure.stores.rules import candidates
 from tenure.stores.rules.documents import ROOT, Documents
 from tenure.stores.rules.grace import Grace
 from tenure.stores.rules.leases import LeaseRules
-from tenure.stores.rules.losses import last_loss
 from tenure.stores.rules.records import read_record
 from tenure.stores.rules.requests import CountQueues, OutboxCall, Rule
 from tenure.stores.rules.sweep import IDLE_S, Sweep
@@ -178,9 +177,7 @@ class StoreBackend(Backend):
             if self.loop.store.used:
                 # The usage of a store that has a limit may be from long ago.
                 yield from self._monitor.refresh()
-            return BackendFacts(
-                self.documents.store_time(), grants_in_s, self.loop.store.used, last_loss(self.grace.root)
-            )
+            return BackendFacts(self.documents.store_time(), grants_in_s, self.loop.store.used)
 
         facts: BackendFacts = yield self.task("connect", rule, timeout_s)
         return facts

@@ -26,7 +26,7 @@ from tenure.jobs.listing import open_runs, read_record
 from tenure.jobs.records import State, error_text
 from tenure.jobs.status import count_items
 from tenure.jobs.storage import keys, name_slot
-from tenure.web import commands, confidential, elections
+from tenure.web import commands, confidential, elections, incident
 from tenure.web.holders import backend_gauges
 from tenure.web.jobs import from_record, with_values
 from tenure.web.responses import details, failure_groups, gauges, overview, problem_list, selection
@@ -50,7 +50,7 @@ ROWS_MAX: Final = 200
 TIMEOUT_S: Final = 2.0
 _SCRIPTS: Final = (
     "page.kit.js", "page.jobs.js", "page.runs.js", "page.find.js", "page.leases.js", "page.history.js",
-    "page.elections.js", "page.backend.js", "page.home.js", "page.js",
+    "page.elections.js", "page.incident.js", "page.backend.js", "page.home.js", "page.js",
 )  # fmt: skip
 _PAGE: Final = {"": "text/html", "page.css": "text/css", **dict.fromkeys(_SCRIPTS, "text/javascript")}
 _HEADERS: Final = {
@@ -163,6 +163,7 @@ class _Application:
             Route("/api/revoke", admin(self._revoke), methods=["POST"]),
             Route("/api/drain", admin(self._drain), methods=["POST"]),
             Route("/api/job", admin(self._job_command), methods=["POST"]),
+            Route("/api/incident", admin(self._incident), methods=["GET", "POST"]),
             Route("/api/transfer", admin(self._transfer), methods=["POST"]),
             *(Route(f"/{name}", viewer(_file(name or "page.html", kind))) for name, kind in _PAGE.items()),
         ]
@@ -430,6 +431,16 @@ class _Application:
         finally:
             self._snapshots.jobs.expire()
             self._snapshots.item_counts.cache_clear()
+            self._snapshots.problems.expire()
+
+    async def _incident(self, request: Request) -> Response:
+        if request.method != "POST":
+            return _json(await incident.describe(self._coordinator))
+        params = await _body(request, id=str, answer=str, restored_to=str)
+        try:
+            return _json(await incident.answer(self._coordinator, params))
+        finally:
+            self._snapshots.jobs.expire()
             self._snapshots.problems.expire()
 
     async def _transfer(self, request: Request) -> Response:

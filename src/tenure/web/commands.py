@@ -52,7 +52,7 @@ async def execute(coordinator: AsyncCoordinator, params: dict[str, Any]) -> dict
 def _for_run(jobs: AsyncJobs, params: dict[str, Any]) -> Awaitable[None]:
     command, name, id = params["command"], params["name"], _field(params, "id", str)
     if command == "retry":
-        return jobs.retry(name, id, version=params.get("version"), clear_suspect=params.get("clear_suspect", False))
+        return jobs.retry(name, id, version=params.get("version"))
     if command == "cancel":
         return jobs.cancel(name, id)
     if command == "supply":

@@ -56,7 +56,6 @@ class RunView:
     items: int | None = None
     item_counts: ItemCounts | None = None
     parent: str | None = None
-    suspect_since: float | None = None
     failures: Sequence[Failure] = ()
     steps: Sequence[dict[str, Any]] = ()
     not_kept: str | None = None
@@ -96,7 +95,6 @@ def from_record(run: StoredRun, now: float) -> RunView:
         item=item_text(run.item.value) if run.item else None,
         items=run.loop.items if run.loop else None,
         parent=run.item.loop if run.item else None,
-        suspect_since=None if run.finished else run.loss.suspect_since,
         failures=run.failures,
         steps=steps,
         not_kept=NOT_KEPT.get(kept_of(run)),
@@ -128,7 +126,6 @@ class JobView:
         oldest: when the oldest open run started, or became due if it has not started. Excludes runs that are not due
             yet.
         next_due: when the next delayed run is due.
-        suspect: the number of runs among those for which the store may have lost writes.
         urgent: the open runs that most need attention, sorted in the order of ``OPEN_STATES``.
         running: the run whose current attempt has been running the longest.
         recent: the most recently started runs, newest first.
@@ -142,7 +139,6 @@ class JobView:
     doubts: Counter[str] = field(default_factory=Counter)
     oldest: float | None = None
     next_due: float | None = None
-    suspect: int = 0
     urgent: list[RunView] = field(default_factory=list)
     running: RunView | None = None
     recent: list[RunView] = field(default_factory=list)
@@ -194,10 +190,9 @@ def _job(status: JobStatus, now: float, runs_max: int) -> JobView:
     times = [(shown_state(run, now) == "scheduled", _since(run)) for run in status.open]
     job.oldest = min((time for ahead, time in times if not ahead), default=None)
     job.next_due = min((time for ahead, time in times if ahead), default=None)
-    job.suspect = sum(run.loss.suspect_since is not None for run in status.open)
     urgent = sorted(
         status.open,
-        key=lambda run: (OPEN_STATES.index(shown_state(run, now)), run.loss.suspect_since is None, _since(run)),
+        key=lambda run: (OPEN_STATES.index(shown_state(run, now)), _since(run)),
     )
     job.urgent = [from_record(run, now) for run in urgent[:runs_max]]
     if running := [run for run in status.open if run.state == "running"]:

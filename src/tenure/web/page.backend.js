@@ -85,7 +85,7 @@ async function storeTab() {
   const [tone, sign] = outage || problems.length ? ["bad", "alert"] : grantsIn > 0 ? ["busy", "clock"] : ["good", "check"];
   const line = (tone, sign, text) => h(`li.${tone}`, icon(sign), h("span", text));
   return { live: true, main: [
-    headline(tone, sign, backendTitle(), where),
+    headline(tone, sign, backendTitle(), where, !problems.length && incidentButton("Declare a restore")),
     problemList(problems, false),
     status && groupSections(),
     can.warnings.length > 0 && h("section", { id: "warnings" }, h("h2", "Configuration warnings"), h("ul.card.points", can.warnings.map((text) => line("warn", "alert", text)))),

@@ -18,7 +18,7 @@ function problemLine(problem, named) {
     badge(problemBadge(area, kind)),
     h("div", h("p", named && h("a.name", { href }, area === "backend" ? storeName(app.overview) : subject), " ", h("span", message)),
       app.now - since > OLD_S && h("small", "Started ", relative(since))),
-    h("div.actions", problem.job && jobProblemActions(problem, named)));
+    h("div.actions", problem.job && jobProblemActions(problem, named), kind === "incident" && incidentButton("Answer")));
 }
 
 function problemList(problems, named, found = problems.length) {

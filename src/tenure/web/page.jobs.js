@@ -133,10 +133,8 @@ function runActions(job, run, all) {
   const body = { name: job.name, id: run.id };
   const stranded = run.state === "ready" && given(job.version) && run.version > job.version;
   const version = stranded ? ` The run moves from version ${run.version} to version ${job.version} of the job.` : "";
-  const suspect = given(run.suspect_since);
-  const more = suspect && checkbox("clear-suspect", `I have checked that this run made no unrecorded call since ${date(run.suspect_since)}, so its steps can safely run.`);
-  const retry = { title: `Retry run ${run.id}?`, confirmLabel: "Retry run", message: `${RETRY_MESSAGE}${version}`, more };
-  const retried = () => ({ ...body, command: "retry", version: stranded ? job.version : null, clear_suspect: suspect && get("clear-suspect").checked });
+  const retry = { title: `Retry run ${run.id}?`, confirmLabel: "Retry run", message: `${RETRY_MESSAGE}${version}` };
+  const retried = () => ({ ...body, command: "retry", version: stranded ? job.version : null });
   const cancel = { title: `Cancel run ${run.id}?`, confirmLabel: "Cancel permanently", danger: true, message: CANCEL_MESSAGE };
   const start = { title: `Start run ${run.id} now?`, confirmLabel: "Start run", message: `The run starts now instead of at ${date(run.wake_at)}.` };
   const missing = run.state === "failed" && !openStep(run) ? run.steps.filter((step) => step.result_missing) : [];
@@ -144,7 +142,7 @@ function runActions(job, run, all) {
     missing.map((step) => supplyAction(job, run, step, missing.length > 1)),
     run.state === "scheduled" && button("Start now", jobCommand(start, { ...body, command: "retry" }, `Run ${run.id} starts now.`)),
     (run.state === "in_doubt" || (all && run.state === "failed")) && openStep(run) && resolveActions(job, run),
-    (stranded || ["failed", "retrying"].includes(run.state) || (all && suspect && run.state !== "running"))
+    (stranded || ["failed", "retrying"].includes(run.state))
       && button("Retry", jobCommand(retry, retried, `Run ${run.id} will be retried.`)),
     all && button("Cancel run", jobCommand(cancel, { ...body, command: "cancel" }, `Run ${run.id} is cancelled.`)),
   ];
@@ -252,7 +250,7 @@ function jobRow(job) {
   return h("tr", { "data-key": job.name },
     h("td", h("a.name", { href: link("jobs", job.name), title: job.name }, job.name),
       h("small", { title: job.written }, job.times, job.kind in KINDS && !["job", "schedule"].includes(job.kind) && ` · ${KINDS[job.kind]}`)),
-    h("td", badge(badgeFor(job.status === "ok" && last.state === "sent" ? "sent" : job.status)), job.suspect > 0 && h("small", Object.keys(job.unread).length > 0 && "At least ", plural(job.suspect, "suspect run"))),
+    h("td", badge(badgeFor(job.status === "ok" && last.state === "sent" ? "sent" : job.status))),
     h("td", strip(job)),
     h("td", sparkline(job)),
     h("td", { "data-label": run ? "Now" : "Last run" }, run ? progress(job, run) : h("span", relative(last?.began)), last && h("small", ((run || last).node_id || "") + others)),
@@ -285,7 +283,7 @@ async function jobsTab() {
 function runRow(job, run) {
   return h("tr", { "data-key": run.id },
     h("td", h("a.name", { href: link("jobs", job.name, run.id), title: run.id }, run.id)),
-    h("td", badge(runBadge(run)), given(run.suspect_since) && h("small", "suspect")),
+    h("td", badge(runBadge(run))),
     h("td", run.state === "scheduled" ? "–" : relative(run.began ?? run.created)),
     h("td", duration(took(run))),
     h("td", run.node_id || "–"),
@@ -315,7 +313,6 @@ function runSheet(job, run) {
     run.error && h(`code.error.whole.${badgeFor(run.state)[1]}`, { id: "run-error" }, run.error),
     run.state === "cancelled" && openStep(run) && h("p", { id: "unknown-call" }, "A call was in flight when this run was cancelled, and its outcome is unknown. Look up the idempotency key below in the external service."),
     run.state === "sent" && h("p", "Celery beat sent the task. Only Celery knows whether it succeeded."),
-    given(run.suspect_since) && h("p", { id: "suspect" }, `This run is suspect: the store may have lost writes about it since ${date(run.suspect_since)}.`),
     run.state === "running" && progress(job, run),
     facts([
       ["Started", run.began && date(run.began)], ["Ended", run.ended && given(run.created ?? run.began) && date(run.ended)], ["Duration", given(took(run)) && duration(took(run))],

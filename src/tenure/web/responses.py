@@ -80,7 +80,6 @@ def _row(job: JobView) -> dict[str, Any]:
         "usual": job.usual,
         "usual_items": job.done[0].items if job.done else None,
         "counts": job.counts,
-        "suspect": job.suspect,
         "unread": status.unread,
         "running": job.running,
         "recent": [

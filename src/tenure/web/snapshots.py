@@ -14,6 +14,7 @@ from tenure.core.values import LeaseInfo
 from tenure.health.check import find_problems
 from tenure.health.elections import examine_elections
 from tenure.jobs.health import as_problems
+from tenure.jobs.recovery import incident_problems
 from tenure.jobs.status import ItemCounts, RunFailure, count_items, read_failures, read_status
 from tenure.jobs.storage import JobStorage
 from tenure.web import elections
@@ -172,7 +173,7 @@ class Snapshots:
             _, jobs = await self.jobs.get()
             return as_problems((job.name, job.findings) for job in jobs)
 
-        return await find_problems(self._coordinator, of_elections, of_jobs)
+        return await find_problems(self._coordinator, incident_problems, of_elections, of_jobs)
 
     def _expire_check_if_changed(self, area: Area, found: set[tuple[str, str]]) -> None:
         """Keep the cached health check from contradicting a list that was read later."""

@@ -92,9 +92,11 @@ class SimulatedStore:
 
     Attributes:
         machine: the simulated process that provides the store's clock.
+        rollbacks: the times between which writes were really lost.
     """
 
     def __init__(self, network: Network) -> None:
+        self.rollbacks: list[tuple[float, float]] = []
         self._network, self._timeline, draw = network, network.timeline, network.random
         self.machine = Process(network.timeline, "store")
         self.notifies, self._batches, self._in_order = (draw.random() < 0.75 for _ in range(3))
@@ -131,6 +133,7 @@ class SimulatedStore:
         before = list(self._rows)
         while self._log and self._log[-1].at > self._timeline.now - last_s:
             before.append(self._log[-1].key)
+            self.rollbacks.append((self._log[-1].at, self._timeline.now))
             self._undo()
         self._restart(down_s, f"timeline {self._timeline.now}")
         return [key.removeprefix("r/") for key in before if key not in self._rows]

@@ -21,7 +21,7 @@ from tenure.jobs.status import RunState
 from tenure.jobs.storage import JobStorage, run_key
 from tenure.jobs.storage.encoding import decode_run
 from tenure.jobs.times import ms_of, run_id
-from tests.simulation.jobs.clients import resolve_truthfully
+from tests.simulation.jobs.clients import answer_truthfully, resolve_truthfully
 from tests.simulation.jobs.processes import START
 from tests.simulation.jobs.service import Effect
 from tests.simulation.jobs.workload import LATE_AFTER_S, LEASE_S, MAY_NEED_OPERATOR
@@ -169,19 +169,23 @@ class Observer:
 
     def _check_health(self, left: dict[Run, float], problems: list[Problem]) -> None:
         for (name, id), since in left.items():
-            if self._is_stuck(name, since) and not any(each.subject == name for each in problems):
+            if self._is_stuck(name, since) and not any(
+                each.subject == name or each.kind == "incident" for each in problems
+            ):
                 self.hidden.append(f"at {self._timeline.now:.0f} {name} {id} is stuck, but its job has no problem")
 
     async def _handle_problem(self, problem: Problem) -> None:
         """Handle a problem with only the actions that an operator is expected to take."""
         name, jobs = problem.subject, self._jobs
-        if problem.kind == "duplicate":
+        if problem.kind == "incident":
+            if self._world.fault != "lost writes":
+                self.stuck.append("an incident is open, although the store has lost nothing")
+            await answer_truthfully(self._world, self._coordinator)
+        elif problem.kind == "duplicate":
             self.listed |= {each.key for each in await jobs.duplicates(name)}
             await jobs.dismiss_duplicates(name)
         elif problem.kind == "in_doubt":
             for run in await jobs.runs(name, state="in_doubt"):
-                if run.suspect_since is not None and self._world.fault != "lost writes":
-                    self.stuck.append(f"{name} {run.id} is suspect, although the store has lost nothing")
                 gave_up = run.attempts >= self._application.specs[name].options.get("max_attempts", math.inf)
                 if run.doubt is not None and (run.doubt.step in MAY_NEED_OPERATOR or gave_up):
                     await resolve_truthfully(self._world, self._coordinator, run)
@@ -228,8 +232,6 @@ class Observer:
                 yield f"the schedule {name} has started {count} times for {id}"
         for effect, calls in world.service.calls.items():
             if (count := world.service.count(effect)) < 2 or (effect.job, effect.id) in world.forgotten:
-                continue
-            if not effect.id and effect.step != "keyed" and (effect.job, effect.item) in world.lost_items:
                 continue
             # A late call can only be reported by the worker that made it, so it is exempt if that worker died.
             unreported = any(call.overtaken and call.took_effect and not call.reported for call in calls)

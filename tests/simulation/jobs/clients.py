@@ -11,6 +11,7 @@ import tenure
 from tenure.core.errors import CoordinationError
 from tenure.jobs.decorators import AsyncJob
 from tenure.jobs.status import RunState
+from tests.simulation.jobs.backends import SimulatedStore
 from tests.simulation.jobs.processes import START
 
 if TYPE_CHECKING:
@@ -113,6 +114,28 @@ async def _catch_up(world: World, coordinator: tenure.aio.Coordinator) -> None:
         if known:
             await jobs.run_now(name, due := draw.choice(sorted(known)))
             world.timeline.note(f"{process.name}: make up {name} {due}")
+
+
+async def answer_incidents(world: World, coordinator: tenure.aio.Coordinator) -> None:
+    """Answer while the faults last, so that an answer can itself be lost or overtaken by another event."""
+    process: Any = asyncio.get_running_loop()
+    while not world.calm:
+        with contextlib.suppress(CoordinationError):
+            await answer_truthfully(world, coordinator)
+        await asyncio.sleep(process.random.uniform(0.0, 8.0))
+
+
+async def answer_truthfully(world: World, coordinator: tenure.aio.Coordinator) -> None:
+    if (incident := await coordinator.jobs.incident()) is None:
+        return
+    assert isinstance(world.server, SimulatedStore)
+    since = incident.since.timestamp() - START if incident.since else 0.0
+    lost = [written for written, undone in world.server.rollbacks if undone >= since]
+    restored_to = datetime.fromtimestamp(START + min(lost), timezone.utc) if lost else None
+    world.timeline.note(f"answer {incident} restored_to={restored_to}")
+    await coordinator.jobs.answer_incident(
+        "restored" if lost else "nothing_lost", restored_to=restored_to, id=incident.id
+    )
 
 
 async def resolve_truthfully(world: World, coordinator: tenure.aio.Coordinator, run: RunState) -> None:

@@ -7,8 +7,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from tenure.core.backend import Loss
-from tenure.jobs import health, rescue, states, ticker
+from tenure.jobs import health, incidents, rescue, states, ticker
 from tenure.jobs.attempt import supervisor
 from tenure.jobs.attempt.claim import Claim, Worker
 from tenure.jobs.attempt.invocation import Invocation
@@ -39,8 +38,12 @@ async def _never_again(*_: object) -> float:
     return math.inf
 
 
-async def _no_losses(*_: object) -> list[Loss]:
-    return []
+async def _no_incidents(*_: object) -> incidents.Incidents:
+    return incidents.Incidents()
+
+
+def _only_items_of_affected_loops(run: StoredRun, period: Any, *_: float, real: Any = incidents._exposed_since) -> Any:
+    return real(run, period, 0.0, -math.inf)
 
 
 async def _move_cursor_first(loop: Loop) -> None:
@@ -105,10 +108,30 @@ MUTANTS = {
         SAFETY + "has started",
     ),
     "lost writes are ignored": Mutant(
-        patched(JobStorage, "losses", _no_losses),
+        patched(JobStorage, "incidents", _no_incidents),
         _serving("tick-all", backend="store", fault="lost writes"),
         SAFETY + "has started",
         seed=2,
+    ),
+    "an incident holds no step": Mutant(
+        patched(incidents, "unanswered_since", lambda _: None),
+        scripts.failover_loses_a_call,
+        SAFETY + "twice",
+    ),
+    "a restore hides no call": Mutant(
+        patched(incidents, "lost_call", lambda *_: None),
+        scripts.failover_loses_a_call,
+        SAFETY + "twice",
+    ),
+    "a new loop trusts that items without an outcome are new": Mutant(
+        patched(incidents, "_exposed_since", _only_items_of_affected_loops),
+        scripts.failover_loses_a_whole_loop_over_items,
+        SAFETY + "twice",
+    ),
+    "an answer releases no run": Mutant(
+        patched(JobStorage, "has_incident", True),
+        scripts.failover_loses_a_call,
+        SAFETY + "not happened",
     ),
     "the cursor passes items that have no run": Mutant(
         patched(Loop, "_save", _pass_pending_items), _serving("parallel", "kills", faults_s=8), SAFETY + "not happened"

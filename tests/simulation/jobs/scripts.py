@@ -16,6 +16,7 @@ from tenure.jobs.records import StoredRun
 from tenure.jobs.storage import JobStorage
 from tests.jobs.support_jobs import sweep_unconditionally
 from tests.simulation.jobs.backends import SimulatedStore
+from tests.simulation.jobs.clients import answer_truthfully
 from tests.simulation.jobs.processes import Process
 from tests.simulation.jobs.workload import LEASE_S
 from tests.simulation.jobs.world import World
@@ -42,7 +43,8 @@ class Stage:
         began, calls: the items for which the function has begun, and those for which it has made its call.
     """
 
-    def __init__(self, seed: int, items: int = 1) -> None:
+    def __init__(self, seed: int, items: int = 1, once_per: Any = "run") -> None:
+        self._once_per = once_per
         self.world, self._items = World("store", "common", seed, ["charges"], []), range(items)
         assert isinstance(self.world.server, SimulatedStore)
         self.store = self.world.server
@@ -64,7 +66,7 @@ class Stage:
             await run.step("call", call)
 
         options: dict[str, Any] = {"item_concurrency": 2, "retention": RETENTION_S, "lease_time": LEASE_S}
-        return tenure.aio.job(coordinator, "job", each=each, once_per="run", **options)(function)
+        return tenure.aio.job(coordinator, "job", each=each, once_per=self._once_per, **options)(function)
 
     def start_worker(self) -> tuple[Process, AsyncJob]:
         process, coordinator = self.world.connect("worker")
@@ -88,8 +90,15 @@ class Stage:
             return finish(self.operator, self.coordinator.jobs.run("job", id)).state
         return "missing"
 
+    def answer(self) -> None:
+        """If the store has lost writes, leave the incident open for a while, and then answer it."""
+        if self.store.rollbacks:
+            self.wait(5 * LEASE_S)
+            finish(self.operator, answer_truthfully(self.world, self.coordinator))
+
     def check(self) -> None:
         """Let the work finish. Each item must then have made its call once, or be in doubt after at most one."""
+        self.answer()
         self.wait(5 * LEASE_S)
         unsafe = [f"item {item} has happened twice" for item in self._items if self.calls.count(item) > 1]
         missing = [item for item in self._items if item not in self.calls and self.state(f"a:{item}") != "in_doubt"]
@@ -125,6 +134,29 @@ def failover_loses_only_a_new_item(seed: int) -> None:
 
     with contextlib.closing(stage.world), around_first_item(lambda: asyncio.sleep(0.2), lose):
         stage.start_worker()
+        stage.submit()
+        stage.check()
+
+
+def failover_loses_a_call(seed: int) -> None:
+    stage = Stage(seed, items=5)
+    with contextlib.closing(stage.world):
+        stage.start_worker()
+        stage.submit()
+        stage.wait(BEFORE_STEP_S + 1)
+        stage.store.lose_writes(2.0, 0.0)
+        stage.check()
+
+
+def failover_loses_a_whole_loop_over_items(seed: int) -> None:
+    stage = Stage(seed, once_per="item")
+    with contextlib.closing(stage.world):
+        stage.start_worker()
+        stage.wait(1)
+        stage.submit()
+        stage.wait(BEFORE_STEP_S + 1)
+        assert "job/run/job/a" in stage.store.lose_writes(BEFORE_STEP_S + 1.5, 0.0)
+        stage.answer()
         stage.submit()
         stage.check()
 
@@ -210,6 +242,8 @@ def transaction_outlives_its_workers_lease(seed: int) -> None:
 
 SCRIPTS = (
     failover_loses_only_a_new_item,
+    failover_loses_a_call,
+    failover_loses_a_whole_loop_over_items,
     frozen_worker_recreates_a_deleted_item,
     worker_dies_in_an_item_whose_loop_was_deleted,
     cleanup_meets_a_loop_whose_item_was_not_requeued_yet,

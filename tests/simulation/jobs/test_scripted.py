@@ -14,6 +14,7 @@ from tenure.core.backend import Write
 from tenure.jobs.records import StoredRun
 from tenure.jobs.storage import JobStorage
 from tests.simulation.jobs.backends import SimulatedStore
+from tests.simulation.jobs.clients import answer_truthfully
 from tests.simulation.jobs.processes import Process
 from tests.simulation.jobs.scripts import SCRIPTS, Stage, around_first_item, finish
 from tests.simulation.jobs.world import World
@@ -164,7 +165,7 @@ def test_loop_that_the_store_has_lost_starts_no_more_items(monkeypatch: pytest.M
         assert len(stage.began) == 4
 
 
-def test_recreated_item_is_suspect_although_its_loop_survived(world: World) -> None:
+def test_recreated_item_is_in_doubt_although_its_loop_survived(world: World) -> None:
     store, calls = world.server, []
     assert isinstance(store, SimulatedStore)
     process, coordinator = world.connect("worker")
@@ -186,6 +187,8 @@ def test_recreated_item_is_suspect_although_its_loop_survived(world: World) -> N
             await asyncio.sleep(1)
             await job.submit("a")
             await asyncio.sleep(100)
+            await answer_truthfully(world, coordinator)
+            await asyncio.sleep(10)
 
     with around_first_item(lambda: asyncio.sleep(0.2), lambda: asyncio.sleep(0)):
         finish(process, main())

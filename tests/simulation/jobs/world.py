@@ -7,7 +7,6 @@ to the main fault. The checks are in ``checks.py``, and they allow for these doc
   again after that, or after its retention, runs again.
 - If a call is resolved as not done while it is in flight, only its own worker can report the duplicate, so it goes
   unreported if that worker dies first.
-- With ``once_per="item"``, a loop that begins after the store has lost an item's record takes that item for a new one.
 - The age of an idempotency key is measured by the store's clock, so setting that clock back makes the key trusted for
   too long.
 """
@@ -67,7 +66,6 @@ class World:
         due: the due time of each delayed run.
         cancelled: the runs that an operator has tried to cancel.
         forgotten: the submitted runs whose ids the store is allowed to have forgotten.
-        lost_items: the items whose records the store has lost, each with the name of its job.
         erased: the idempotency keys of the duplicates whose records the store has lost.
         disturbed_at: the end of the last store outage or clock fault. The health check may be late until then.
         stopping: the workers that have started shutting down but have not finished.
@@ -102,7 +100,6 @@ class World:
         self.cancelled: set[Run] = set()
         self.skipped: dict[str, set[datetime]] = {}
         self.forgotten: set[Run] = set()
-        self.lost_items: set[tuple[str, int]] = set()
         self.erased: set[str] = set()
         self.disturbed_at = 0.0
         self.paused_at: dict[str, float] = {}
@@ -131,6 +128,8 @@ class World:
             self._start(clients.submit_runs)
             if "commands" in self.common:
                 self._start(clients.give_commands)
+            if self.fault == "lost writes" and self.random.random() < 0.7:
+                self._start(clients.answer_incidents)
             self.timeline.at(FIRST_FAULT_S, self._begin_faults)
             for self.events in range(EVENTS_MAX):
                 self.timeline.step()
@@ -275,8 +274,6 @@ class World:
                 _, kind, name, id, *_ = [*key.split("/"), "", "", ""]
                 if kind == "run" and id.startswith("run-"):
                     self.forgotten.add((name, id))
-                elif kind == "item":
-                    self.lost_items.add((name, int(id)))
                 elif kind == "duplicate":
                     self.erased.add(id)
         else:

@@ -13,6 +13,7 @@ from django.db.backends.signals import connection_created
 from django.utils.module_loading import autodiscover_modules
 
 from tenure.core.errors import CoordinationError, UsageError
+from tenure.core.promises import may_lose_writes_unnoticed
 from tenure.core.runtime.steps import without_loop
 from tenure.integrations._environment import check, connect_as_configured, is_configured, target_of
 from tenure.integrations.django import _project
@@ -72,7 +73,7 @@ def check_deployment(**_: Any) -> list[Any]:
 def check_lost_writes(**_: Any) -> list[Any]:
     """Warn if the store may lose writes. This connects, because it depends on the server's settings and standbys."""
     jobs = map(definition_of, _project._jobs)
-    names = ", ".join(job.name for job in jobs if not job.single_attempt and not job.accept_lost_writes)
+    names = ", ".join(job.name for job in jobs if not job.single_attempt)
     try:
         # Avoid connecting where it has side effects: it would create a SQLite file, and a connect function may start an
         # embedded Raft node.
@@ -80,7 +81,7 @@ def check_lost_writes(**_: Any) -> list[Any]:
             return []
         with connect_as_configured(project_settings()) as coordinator:
             # tenure assumes that a store may lose writes until it has read the server's settings, so wait for that.
-            if coordinator.promises.records == "may_lose_writes":
+            if may_lose_writes_unnoticed(coordinator.promises):
                 coordinator.ready(timeout=STORE_TIMEOUT_S)
             promises = coordinator.promises
     except UsageError:
@@ -89,16 +90,15 @@ def check_lost_writes(**_: Any) -> list[Any]:
     except CoordinationError as error:
         text = f"tenure could not determine whether the store may lose writes: {error.detail}"
         return [checks.Info(text, "Run this check where the store is reachable.", id="tenure.I001")]
-    if promises.records != "may_lose_writes":
+    if not may_lose_writes_unnoticed(promises):
         return []
     text = (
-        f"The store ({promises.store}) may lose writes, so any step without key_ttl or connection will fail. "
-        f"Check these jobs: {names}."
+        f"The store ({promises.store}) may lose writes, so any step without key_ttl, connection or at_least_once "
+        f"will fail. Check these jobs: {names}."
     )
     hint = (
-        "Set accept_lost_writes=True on each job whose steps may be repeated after such a loss, or use a durable "
-        "store. Use UUIDs as run ids if a failover of your database can reuse primary keys. "
-        "If every step has key_ttl or connection, add this id to SILENCED_SYSTEM_CHECKS."
+        "Pass at_least_once=True to each step that may be repeated after such a loss, or use a durable store. "
+        "If every step has one of these arguments, add this id to SILENCED_SYSTEM_CHECKS."
     )
     return [checks.Warning(text, hint, id="tenure.W003")]
 

@@ -18,7 +18,7 @@ from tenure.jobs import capacity, states
 from tenure.jobs.attempt.views import ViewState, verify_lease
 from tenure.jobs.definition import Definition
 from tenure.jobs.errors import NonRetryableError
-from tenure.jobs.records import Owner, StoredRun
+from tenure.jobs.records import LostPeriod, Owner, StoredRun
 from tenure.jobs.states import Transition
 from tenure.jobs.storage import JobStorage, key_of, run_lease_name
 from tenure.observe.jobs import JobCall
@@ -125,6 +125,7 @@ class Claim:
         unsaved: ``run`` has progress that no write has included yet. See ``Invocation.save_soon``.
         needs_check: see ``recheck``.
         cancellation: how the attempt must end, once an operator has cancelled the run or its loop.
+        exposure: see ``incidents.exposure``. It is determined once, because a later loss makes the next write fail.
         writes: the number of confirmed writes.
     """
 
@@ -139,7 +140,7 @@ class Claim:
         self.settled = self.needs_check = self.unsaved = False
         self.cancellation: Transition | None = None
         self.writes = 0
-        self._claimed_at = 0
+        self.exposure: Sequence[LostPeriod] = ()
         self._winding_down_since = math.inf
         self._unwritable: object = None
         self._run_lease = worker.lease if worker.lease.name == self.lease_state.shown else None
@@ -164,8 +165,6 @@ class Claim:
             execution.token += 1
         claimed = states.claimed(run, self.owner, node_id, job.version, not self.exhausted)
         await self.storage.apply(run, claimed, self._is_lease_valid)
-        self._claimed_at = run.revision
-        run.loss.first_revision = run.loss.first_revision or run.revision
         self.lease_state.token = max(run.revision, execution.token)
         execution.token = execution.token if keeps_node_id else self.lease_state.token
 
@@ -205,10 +204,6 @@ class Claim:
         try:
             if self._unwritable is not None:
                 raise ClaimLost(self._unwritable)
-            if self.run.loop is None:
-                # The conditional write succeeds only if the store still has all earlier writes made under this claim.
-                # That proves nothing about the items of a loop, so a loop checks them first.
-                self.rule_out_losses()
             self.unsaved = False
             await write()
         except CoordinationError as error:
@@ -220,12 +215,6 @@ class Claim:
             self._writing.release()
         self.writes += 1
         self.job.unwritable_since = None
-
-    def rule_out_losses(self) -> None:
-        """Note, for the next write, that the store has lost none of the writes that were made under this claim."""
-        for loss in self.storage.backend.known_losses() or ():
-            if self._claimed_at < loss.first_version and not self.worker.lease._state.over():
-                self.run.loss.checked_until = max(self.run.loss.checked_until, loss.until)
 
     async def is_paused(self, storage: JobStorage) -> bool:
         """Return whether the job is paused for this run. Raises EndAttempt if an operator is cancelling the run."""

@@ -85,6 +85,7 @@ class Run(_RunBase[Lease]):
         repeat_after: Seconds | None = None,
         retry_on: RetryOn = (),
         connection: object = None,
+        at_least_once: bool = False,
     ) -> T:
         """Call ``do(key)`` unless this step has already completed, and return its stored result.
 
@@ -101,8 +102,8 @@ class Run(_RunBase[Lease]):
                 to get the result if ``key_ttl`` has not passed, and otherwise receives a placeholder that raises when
                 used.
             key_ttl: how long the external service remembers an idempotency key, in seconds or as a ``timedelta``. A
-                call with an unknown outcome is retried only within 90 % of this time. With ``math.inf``, it is always
-                retried.
+                call with an unknown outcome is retried only within 90 % of this time. ``math.inf`` means that the
+                service never forgets a key.
             lookup: a function that receives the key and checks with the service whether the call took effect. It must
                 return the step's result, or None if the service has no record of the call. Any other falsy value, such
                 as False or ``[]``, leaves the run in doubt.
@@ -115,9 +116,11 @@ class Run(_RunBase[Lease]):
                 transaction that also records the step, so the step happens exactly once and is never in doubt. The
                 connection must not already be in a transaction, and ``do`` must not commit or roll back. Without this
                 argument, ``do`` must commit its own writes, and the step must not run inside a transaction.
+            at_least_once: a duplicate is better than a question, so always retry a call with an unknown outcome, even
+                after the store has lost writes.
         """
         result: T = without_loop(
-            self._steps.step(StepRequest(name, do, key_ttl, lookup, repeat_after, retry_on, connection))
+            self._steps.step(StepRequest(name, do, key_ttl, lookup, repeat_after, retry_on, connection, at_least_once))
         )
         return result
 
@@ -135,13 +138,16 @@ class AsyncRun(_RunBase[AsyncLease]):
         repeat_after: Seconds | None = None,
         retry_on: RetryOn = (),
         connection: object = None,
+        at_least_once: bool = False,
     ) -> Coroutine[Any, Any, T]:
         """The asyncio version of ``Run.step``. The run fails if you do not await the result.
 
         ``do`` is cancelled when the job times out or the run is cancelled, but not when the lease is lost.
         """
         self._steps.unawaited.append(name)
-        return self._steps.step(StepRequest(name, do, key_ttl, lookup, repeat_after, retry_on, connection))
+        return self._steps.step(
+            StepRequest(name, do, key_ttl, lookup, repeat_after, retry_on, connection, at_least_once)
+        )
 
 
 def handle_of(steps: Steps) -> Run | AsyncRun:

@@ -15,13 +15,13 @@ from dataclasses import replace
 from typing import Any, Final, Literal
 
 from tenure.core.errors import Unavailable, VersionConflictError
-from tenure.jobs import capacity, states
+from tenure.jobs import capacity, incidents, states
 from tenure.jobs.attempt.calls import next_page
 from tenure.jobs.attempt.claim import EndAttempt
 from tenure.jobs.attempt.supervisor import CallSupervisor
 from tenure.jobs.codec import size_of
 from tenure.jobs.definition import Definition
-from tenure.jobs.records import LoopProgress, RetryPause, StoredRun, Swept
+from tenure.jobs.records import Control, LoopProgress, RetryPause, StoredRun, Swept
 from tenure.jobs.storage import ID_MAX_CHARACTERS, key_of, keys
 from tenure.jobs.sweep import SEEN_RESOLUTION
 from tenure.jobs.values import Item, as_item, item_text
@@ -132,6 +132,18 @@ class Loop:
         if self._met:
             await self._save()
 
+    async def note_full_scan(self) -> None:
+        """Record that every item has a run, if that ends the effect of an incident on the job's new items."""
+        storage, name = self._storage, self._job.name
+
+        def change(control: Control) -> None:
+            control.scanned_at = storage.latest()
+
+        if self.progress.once_per == "item" and await storage.knows_losses():
+            began = self._run.execution.began or 0.0
+            if incidents.is_first_scan(await storage.incidents(), storage.control(name).scanned_at, began):
+                await storage.change_control(name, change)
+
     async def _next_batch(self, least: int) -> None:
         if self._resumed:
             # Move past these first, so that repeated crashes cannot make ``pending`` grow.
@@ -229,7 +241,7 @@ class Loop:
         is_own, per_item = found.instance == run.instance, self.progress.once_per == "item"
         if found.item is not None and found.item.released:
             # Resolutions and the rows of transactional steps belong to the old instance.
-            run.revision, run.instance, run.work, run.loss = found.revision, found.instance, found.work, found.loss
+            run.revision, run.instance, run.work = found.revision, found.instance, found.work
             run.execution.token = max(run.execution.token, found.execution.token)
             return True
         if not per_item and not is_own and found.finished:
@@ -289,4 +301,3 @@ class Loop:
         if self._current_epoch() != epoch:
             raise EndAttempt(states.postponed(self._run, "the store crashed or failed over twice", storage.now()))
         self._epoch = epoch
-        self.claim.rule_out_losses()

@@ -15,11 +15,12 @@ from json import dumps
 from types import FrameType
 from typing import Any, Final, NamedTuple
 
-from tenure.core.arguments import shown
+from tenure.core.arguments import flag, shown
 from tenure.core.errors import CoordinationError, UsageError
 from tenure.core.limits import RECORD_VALUE_MAX_BYTES
+from tenure.core.promises import may_lose_writes_unnoticed
 from tenure.core.runtime import logs
-from tenure.jobs import states
+from tenure.jobs import incidents, states
 from tenure.jobs.attempt.claim import ClaimLost, EndAttempt
 from tenure.jobs.attempt.invocation import RESERVED_BYTES, Invocation, add_frames
 from tenure.jobs.attempt.placeholder import MissingResult, refuse_if_captured
@@ -118,6 +119,7 @@ class StepRequest(NamedTuple):
     repeat_after: Any
     retry_on: Any
     connection: Any
+    at_least_once: Any
 
 
 class _StepOptions(NamedTuple):
@@ -186,20 +188,24 @@ class Steps:
         return self._unstored.pop(name) if name in self._unstored else await self._fetch_again(step, options)
 
     def _checked(self, request: StepRequest) -> _StepOptions:
-        name, do, key_ttl, lookup, repeat_after, _, connection = request
+        name, do, key_ttl, lookup, repeat_after, _, connection, at_least_once = request
         job, rejection = self.invocation.job, self.invocation.rejection
         self._reach(name)
         kinds = self._check_recovery(request)
         try:
             ttl = FOREVER_S if key_ttl == math.inf else seconds(key_ttl, "key_ttl")
+            ttl = FOREVER_S if flag(at_least_once, "at_least_once") else ttl
             repeat_after_s = None if repeat_after is None else seconds(repeat_after, "repeat_after")
             database = None if connection is None else database_of(connection, blocks=job.storage.blocks)
         except UsageError as error:
             raise rejection(f"step {name!r}: {error}") from None
         if database is not None:
             self._check_database(name, database, recovers=bool(ttl) or lookup is not None)
-        elif not ttl and not job.accept_lost_writes:
-            self._require_durability(name)
+        elif not ttl and may_lose_writes_unnoticed(promises := job.storage.backend.promises):
+            raise rejection(
+                f"step {name!r} could happen twice, because {promises.store} may lose writes: pass at_least_once=True "
+                "to the step, pass key_ttl if the service supports idempotency keys, or use a durable store"
+            )
         return _StepOptions(name, do, ttl, lookup, repeat_after_s, kinds, database)
 
     def _reach(self, name: Any) -> None:
@@ -215,7 +221,7 @@ class Steps:
 
     def _check_recovery(self, request: StepRequest) -> tuple[type[Exception], ...]:
         """Validate the functions and how a failed call is handled, and return ``retry_on`` as a tuple."""
-        name, do, _, lookup, repeat_after, retry_on, _ = request
+        name, do, _, lookup, repeat_after, retry_on, _, at_least_once = request
         rejection = self.invocation.rejection
         if not _takes_key(do) or not (lookup is None or _takes_key(lookup)):
             raise rejection(
@@ -223,8 +229,10 @@ class Steps:
             )
         if repeat_after is not None and lookup is None:
             raise rejection(
-                f"step {name!r} has repeat_after without lookup: add lookup, or pass key_ttl=math.inf to always retry"
+                f"step {name!r} has repeat_after without lookup: add lookup, or pass at_least_once=True instead"
             )
+        if at_least_once is True and lookup is not None:
+            raise rejection(f"step {name!r} has at_least_once, so its lookup is never used: pass repeat_after instead")
         kinds = tuple(retry_on) if isinstance(retry_on, (tuple, list)) else (retry_on,)
         if not all(isinstance(each, type) and issubclass(each, Exception) for each in kinds):
             raise rejection(
@@ -236,28 +244,11 @@ class Steps:
     def _check_database(self, name: str, database: Database, *, recovers: bool) -> None:
         job, rejection = self.invocation.job, self.invocation.rejection
         if recovers:
-            raise rejection(f"step {name!r} has connection=, so it is never in doubt: remove key_ttl and lookup")
+            raise rejection(
+                f"step {name!r} has connection=, so it is never in doubt: remove key_ttl, lookup and at_least_once"
+            )
         if not database.is_async and not job.storage.blocks:
             raise rejection(f"step {name!r} belongs to an asyncio job: pass an asyncio connection as connection=")
-
-    def _require_durability(self, name: str) -> None:
-        invocation, storage = self.invocation, self.invocation.storage
-        if not storage.may_lose_writes():
-            return
-        store = storage.backend.promises.store
-        hint = (
-            "set accept_lost_writes=True on the job, pass key_ttl if the service supports idempotency keys, or make "
-            "the store durable (see tenure doctor)"
-        )
-        why = f"step {name!r} could happen twice, because {store} may lose writes"
-        if not storage.shared.was_durable:
-            raise invocation.rejection(f"{why}: {hint}")
-        # The store was durable before, so this may be temporary, for example while a new standby is not yet
-        # synchronous. Retry instead of failing the run.
-        why += " at the moment: see 'tenure doctor'. If that is permanent, set accept_lost_writes=True or pass key_ttl"
-        raise EndAttempt(
-            states.attempt_failed(invocation.run, why, storage.now(), invocation.job.retry, storage.random())
-        )
 
     async def _finish(self, options: _StepOptions) -> Step:
         step = self._find_or_create(options.name)
@@ -270,6 +261,7 @@ class Steps:
                 refuse_if_captured(options.do)
             await self._refuse_open_transaction(options)
             if options.database is None:
+                self._hold_if_unsafe(options.key_ttl)
                 await self._perform(step, options)
             else:
                 await self._transact(step, options, options.database)
@@ -315,21 +307,22 @@ class Steps:
         return work.steps.setdefault(name, Step(idempotency_key(run, name, 0), invocation.job.version))
 
     def _assume_lost_intent(self, step: Step, key_ttl: float) -> None:
-        """If the store may have lost writes, assume that the step already made a call and the record of it was lost.
+        """After a restore, assume that the step already made a call and the record of it was lost.
 
         That call is then handled like any other call with an unknown outcome.
         """
-        run = self.invocation.run
-        if (
-            run.loss.suspect_since is None
-            or step.checked_until >= run.loss.checked_until
-            or self.invocation.job.accept_lost_writes
-        ):
-            return
-        step.key_ttl = min(key_ttl, step.key_ttl) if step.intents else key_ttl
-        sent = min([run.loss.suspect_since, *(intent.sent for intent in step.intents)])
-        step.intents.insert(0, Intent(ms_of(run.loss.checked_until), "", sent))
-        step.checked_until = run.loss.checked_until
+        if (period := incidents.lost_call(self.invocation.claim.exposure, step.checked_until)) is not None:
+            step.key_ttl = min(key_ttl, step.key_ttl) if step.intents else key_ttl
+            sent = min([period.since, *(intent.sent for intent in step.intents)])
+            step.intents.insert(0, Intent(ms_of(period.ended), "", sent))
+            step.checked_until = period.ended
+
+    def _hold_if_unsafe(self, key_ttl: float) -> None:
+        """Until an incident has an answer, only make a call that is harmless if it was already made."""
+        invocation = self.invocation
+        since = incidents.unanswered_since(invocation.claim.exposure)
+        if since is not None and not states.key_is_valid(since, key_ttl, invocation.storage.now()):
+            raise EndAttempt(states.held(invocation.run))
 
     async def _handle_unknown_calls(self, step: Step, options: _StepOptions) -> None:
         """Handle earlier calls whose outcome is unknown.
@@ -347,7 +340,7 @@ class Steps:
         why = f"step {options.name!r} may or may not have happened"
         if not first.node_id:
             since = run_id(int(first.sent) * 1000)
-            why += f", because the store may have lost writes since {since}: check with the service, then resolve it"
+            why += f", because the store has lost writes since {since}: check with the service, then resolve it"
         if options.lookup is None:
             raise EndAttempt(states.marked_in_doubt(run, why))
         noticed = step.noticed = now if step.noticed is None else step.noticed
@@ -487,8 +480,8 @@ class Steps:
         """
         invocation, storage = self.invocation, self.invocation.storage
         key_ttl = 0.0 if options.key_ttl == FOREVER_S else min(options.key_ttl, step.key_ttl)
-        sent = step.first_sent
-        if sent is None or not states.key_is_valid(sent, key_ttl, storage.now()):
+        sent = min([step.first_sent or 0.0, *(period.since for period in invocation.claim.exposure)])
+        if step.first_sent is None or not states.key_is_valid(sent, key_ttl, storage.now()):
             return MissingResult.permanent(options.name)
         invocation.expire_if_overdue()
         invocation.check()

@@ -42,8 +42,15 @@ def decode_run(key: str, record: Record) -> StoredRun:
         run.stub_loop = found[4].decode()
     else:
         run = decode(StoredRun, key, record.value, record.version)
+        note_first_revision(run)
     run.job, run.key = keys.job_of(key), key
     return run
+
+
+def note_first_revision(run: StoredRun) -> None:
+    """A record cannot contain the version with which it is created, so that is added for the next write."""
+    if not run.first_revision and not run.finished:
+        run.first_revision = run.revision
 
 
 def readable_runs(

@@ -7,7 +7,7 @@ import math
 from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Callable, Collection
 from dataclasses import dataclass, field, replace
-from typing import Final
+from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 import tenure.jobs.storage.keys as keys
@@ -16,17 +16,17 @@ from tenure.core.backend import Backend, Loss, Write
 from tenure.core.coordinator import run_steps
 from tenure.core.errors import CoordinationError, Unavailable, VersionConflictError
 from tenure.core.index import TAKE_MAX, Position
-from tenure.core.values import LeaseInfo, LeasePeriod, Record
-from tenure.jobs import states
+from tenure.core.values import LeaseInfo, LeasePeriod
+from tenure.jobs import incidents, states
 from tenure.jobs.codec import S, Unreadable, decode
+from tenure.jobs.incidents import Incidents, incidents_of
 from tenure.jobs.logs import RecentFailures, log_transition
 from tenure.jobs.records import (
     HISTORY_LENGTH,
     Control,
     Cursor,
-    DeclaredLoss,
-    DeclaredLosses,
     Duplicate,
+    IncidentLog,
     JobHistory,
     Owner,
     Registration,
@@ -38,12 +38,11 @@ from tenure.jobs.records import (
     WorkerRecord,
 )
 from tenure.jobs.storage.access import BackendAccess, RetryPredicate, readable
-from tenure.jobs.storage.encoding import UnreadableRecords, decode_run, encode_run, readable_runs
+from tenure.jobs.storage.encoding import UnreadableRecords, decode_run, encode_run, note_first_revision, readable_runs
 from tenure.jobs.storage.keys import NOTIFY, name_slot
 from tenure.jobs.storage.messages import Message
 
 NOTIFY_KEYS: Final = 64
-DECLARED_KEPT: Final = 16
 CANCELLING_KEPT: Final = 100
 # Workers that leave within this time of each other share one write of ``JobHistory.worker_left``.
 DEPARTURE_RESOLUTION_S: Final = 5.0
@@ -76,13 +75,23 @@ class Usage:
         return self.jobs.get(job) or JobUsage()
 
 
+class OwnWrite(NamedTuple):
+    """A write of this process that the store has confirmed."""
+
+    key: str
+    revision: int
+    at: float
+
+
 @dataclass
 class SharedState:
     """Cached state that all jobs in this process share for one backend.
 
     Attributes:
-        read_at: when the last read of ``controls`` and ``declared`` started.
+        read_at: when the last read of ``controls`` and ``incident_log`` started.
         changes, changes_seen: how many changes to those records were noticed in total, and before that read started.
+        last_writes: the latest write of each type of record.
+        doubted_writes: those that must be read again before the next claim, because the connection was broken.
         unrecorded: finished runs that have not been added to the history yet, by job.
         recording: the jobs whose history is being written by an operator command.
         dangerous: the runs in progress that may kill their worker, by key.
@@ -90,12 +99,13 @@ class SharedState:
     """
 
     controls: dict[str, Control] = field(default_factory=dict)
-    declared: tuple[Loss, ...] = ()
+    incident_log: IncidentLog = field(default_factory=IncidentLog)
     read_at: float = -math.inf
     changes: int = 0
     changes_seen: int = 0
     usage: Usage = field(default_factory=Usage)
-    was_durable: bool = False
+    last_writes: dict[type, OwnWrite] = field(default_factory=dict)
+    doubted_writes: tuple[OwnWrite, ...] = ()
     notify_key: int = 0
     retry_logged_at: dict[str, float] = field(default_factory=dict)
     failures_logged: RecentFailures = field(default_factory=RecentFailures)
@@ -119,30 +129,11 @@ class JobStorage(BackendAccess):
         backend = self.backend
         return _shared.get(backend) or _shared.setdefault(backend, SharedState())
 
-    def may_lose_writes(self) -> bool:
-        """Return whether the backend may currently lose acknowledged writes, and update ``SharedState.was_durable``."""
-        durable = self.backend.promises.records == "durable"
-        self.shared.was_durable |= durable
-        return not durable
-
     # Methods that create, read and update runs.
 
     async def peek(self, key: str) -> StoredRun | None:
-        """Read a run without checking for lost writes. Use ``load`` before executing or requeuing it."""
         found = await self._get(key)
         return None if found is None else decode_run(key, found)
-
-    async def load(self, key: str) -> StoredRun | None:
-        """Read a run for modification. Raises Unavailable until it is known whether the store lost writes."""
-        run = await self.peek(key)
-        return run and await self.checked(run)
-
-    async def checked(self, run: StoredRun) -> StoredRun:
-        """Prepare a run that was just read for modification, by noting whether the store may have lost writes to it."""
-        if not run.finished:
-            run.loss.first_revision = run.loss.first_revision or run.revision
-            states.mark_suspect(run, await self.losses())
-        return run
 
     async def find(self, job: str, id: str) -> StoredRun | None:
         """Like ``peek``, for an id that an operator gave, which can also be that of an item. Open runs come first."""
@@ -162,7 +153,6 @@ class JobStorage(BackendAccess):
             await self.save(run, wake=wake)
         except VersionConflictError:
             return False
-        run.loss.first_revision = run.revision
         return True
 
     async def save(
@@ -180,6 +170,8 @@ class JobStorage(BackendAccess):
         value = encode_run(run, reserve=self.backend.limits_records)
         write = Write(key, value, None, run.revision, self._attached_text(message), position=position)
         run.revision = await self._save(write, persist)
+        note_first_revision(run)
+        self.shared.last_writes[StoredRun] = OwnWrite(run.key, run.revision, now)
         await self._notify_after_write(message)
 
     async def apply(
@@ -256,7 +248,7 @@ class JobStorage(BackendAccess):
 
     async def wake_if_resolved(self, key: str) -> bool:
         """Requeue a run if its pending step's outcome is now known. Return False if a worker holds it."""
-        while (run := await self.load(key)) is not None:
+        while (run := await self.peek(key)) is not None:
             idle = run.owner is None and not run.finished and run.state in states.SOURCES["resolved"]
             if not idle or (transition := states.resolved(run, await self.resolutions(run))) is None:
                 return run.owner is None
@@ -300,10 +292,13 @@ class JobStorage(BackendAccess):
         found = await self._list(kind, folder, unreadable)
         if problems is not None:
             problems += [(key.removeprefix(folder), error) for key, error in unreadable]
-        return {key.removeprefix(folder): record for key, record in found.items() if key != keys.DECLARED}
+        return {key.removeprefix(folder): record for key, record in found.items() if key != keys.INCIDENTS}
 
     async def write(self, job: str, record: Registration | Cursor | JobHistory | Swept | RetryPause) -> bool:
-        return await self._try_save(keys.FOLDERS[type(record)] + name_slot(job), record)
+        key, now = keys.FOLDERS[type(record)] + name_slot(job), self.now()
+        if written := await self._try_save(key, record):
+            self.shared.last_writes[type(record)] = OwnWrite(key, record.revision, now)
+        return written
 
     async def register(self, wanted: Registration) -> None:
         """Write a job's registration, unless an identical one is already stored."""
@@ -346,17 +341,18 @@ class JobStorage(BackendAccess):
     # Methods that read and write operator commands, such as pausing a job.
 
     async def refresh_controls(self, max_age_s: float = 0.0) -> None:
-        """Reload the operator commands (pauses, restores, etc.) if the cache is stale or older than ``max_age_s``."""
+        """Reload the operator commands (pauses, answers, etc.) if the cache is stale or older than ``max_age_s``."""
         shared, began = self.shared, self.monotonic()
         changes = shared.changes
         if began - shared.read_at < max_age_s and changes == shared.changes_seen:
             return
         records = dict(await self._records(keys.CONTROL))
-        declared = _losses_in(records.pop(keys.DECLARED, None))
+        found = records.pop(keys.INCIDENTS, None)
+        log = IncidentLog() if found is None else decode(IncidentLog, keys.INCIDENTS, found.value, found.version)
         controls = readable(Control, records.items())
         if (began, changes) >= (shared.read_at, shared.changes_seen):
             shared.controls = {key.removeprefix(keys.CONTROL): control for key, control in controls.items()}
-            shared.declared, shared.read_at, shared.changes_seen = declared, began, changes
+            shared.incident_log, shared.read_at, shared.changes_seen = log, began, changes
 
     def control(self, job: str) -> Control:
         """Return the cached operator commands for a job, such as pauses. The result must not be modified."""
@@ -378,30 +374,66 @@ class JobStorage(BackendAccess):
 
         await self.change_control(job, change)
 
-    async def declare_loss(self, since: float, copy: bool) -> None:
-        while True:
-            found = await self._read(DeclaredLosses, keys.DECLARED) or DeclaredLosses()
-            for each in found.losses:
-                each.first_version = each.first_version or found.revision
-            found.losses = [*found.losses, DeclaredLoss(since, self.now(), copy)][-DECLARED_KEPT:]
-            if await self._try_save(keys.DECLARED, found, self._attached_text(Message("control"))):
-                return await self._controls_written()
-
     async def _controls_written(self) -> None:
         self.shared.changes += 1
         await self._notify_after_write(Message("control"))
 
-    async def losses(self) -> list[Loss]:
-        """Return the periods of possible data loss, oldest first. Raises Unavailable until the backend knows them."""
-        noticed = self.backend.known_losses()
-        if noticed is None:
-            noticed = await self._call(lambda backend, timeout_s: backend.losses(timeout_s))
-        return sorted((*noticed, *self.shared.declared), key=lambda loss: loss.until)
+    # Methods that track the events in which the store may have lost writes. See ``incidents.py``.
+
+    async def incidents(self) -> Incidents:
+        """Return the incidents as of ``refresh_controls``. Raises Unavailable until the backend knows its losses."""
+        if (losses := self.backend.known_losses()) is None:
+            losses = await self.read_losses()
+        if self.shared.doubted_writes:
+            await self._check_writes(losses)
+        return incidents_of(losses, self.shared.incident_log)
+
+    @property
+    def has_incident(self) -> bool:
+        """Whether an incident is open, or may be, as far as this process knows without a request."""
+        losses = self.backend.known_losses()
+        return losses is None or incidents_of(losses, self.shared.incident_log).open is not None
+
+    async def read_incidents(self) -> Incidents:
+        """Like ``incidents``, but without using what this process has cached."""
+        return incidents_of(await self.read_losses(), await self.read_incident_log())
+
+    async def read_losses(self) -> tuple[Loss, ...]:
+        if self.backend.promises.loss == "unnoticed" and (known := self.backend.known_losses()) is not None:
+            return known
+        return await self._call(lambda backend, timeout_s: backend.losses(timeout_s))
+
+    async def read_incident_log(self) -> IncidentLog:
+        return await self._read(IncidentLog, keys.INCIDENTS) or IncidentLog()
+
+    async def write_incident_log(self, log: IncidentLog) -> bool:
+        if written := await self._try_save(keys.INCIDENTS, log, self._attached_text(Message("control"))):
+            await self._controls_written()
+        return written
+
+    def doubt_writes(self) -> None:
+        """Check the latest writes before the next claim, because some restores look like a clean restart."""
+        self.shared.doubted_writes = self.shared.doubted_writes or tuple(self.shared.last_writes.values())
+
+    async def _check_writes(self, losses: tuple[Loss, ...]) -> None:
+        for write in self.shared.doubted_writes:
+            # A missing record proves nothing, because the cleanup may have deleted it.
+            if (found := await self._get(write.key)) is not None and found.version < write.revision:
+                await self._report_missing(write, losses)
+                await self.refresh_controls()
+        self.shared.doubted_writes = ()
+
+    async def _report_missing(self, write: OwnWrite, losses: tuple[Loss, ...]) -> None:
+        while True:
+            known = incidents_of(losses, log := await self.read_incident_log())
+            is_explained = write.at <= max(known.lost_until, known.answered_at)
+            if is_explained or await self.write_incident_log(incidents.noticed(log, max(self.now(), write.at))):
+                return
 
     async def knows_losses(self) -> bool:
         """Return False during the grace period after a crash or failover, in which no attempt can begin."""
         with contextlib.suppress(Unavailable):
-            await self.losses()
+            await self.incidents()
             return True
         return False
 
@@ -496,10 +528,3 @@ class JobStorage(BackendAccess):
         """Send ``message`` separately after a write, if the backend cannot attach messages to writes."""
         if message is not None and not self.backend.carries_messages:
             await self.notify(message)
-
-
-def _losses_in(record: Record | None) -> tuple[Loss, ...]:
-    if record is None:
-        return ()
-    found = decode(DeclaredLosses, keys.DECLARED, record.value, record.version)
-    return tuple(Loss(each.since, each.until, each.first_version or found.revision, each.copy) for each in found.losses)

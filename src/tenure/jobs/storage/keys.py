@@ -8,7 +8,7 @@
 ``job/resolution/JOB/INSTANCE/KEY/TOKEN``   a ``Resolution``, written once
 ``job/duplicate/JOB/KEY``                   a ``Duplicate``
 ``job/about/JOB``                           a ``Registration``
-``job/control/JOB``                         a ``Control``; ``job/control/.losses`` holds the ``DeclaredLosses``
+``job/control/JOB``                         a ``Control``; ``job/control/.incidents`` holds the ``IncidentLog``
 ``job/cursor/JOB``, ``job/history/JOB``     a ``Cursor`` and a ``JobHistory``
 ``job/swept/JOB``, ``job/slowed/JOB``       a ``Swept`` and a ``RetryPause``
 ``job/worker/ID``                           a ``WorkerRecord``, valid while the lease ``job/.worker/ID`` is held
@@ -37,7 +37,7 @@ NOTIFY: Final = "job/notify/"
 RUNS: Final = "job/run/"
 ITEMS: Final = "job/item/"
 CONTROL: Final = "job/control/"
-DECLARED: Final = CONTROL + ".losses"
+INCIDENTS: Final = CONTROL + ".incidents"
 WORKER_LEASE: Final = "job/.worker/"
 HANGING_LEASE: Final = "job/.hanging/"
 _is_job_name: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_\-:.]{0,99}").fullmatch

@@ -34,7 +34,7 @@ RESOLVED: Final = "resolved/"
 WORKERS: Final = "workers/"
 FAILING: Final = ("waiting", "in_doubt", "failed")
 RING_SIZE: Final = 1 << 52
-# This is added to the time of a run that waits for an operator, so that it is never due.
+# This is added to the time of a run that waits for an operator, so that it is not due.
 NEVER: Final = 1 << 52
 
 
@@ -93,6 +93,11 @@ def position_of(run: StoredRun, now: float) -> Position:
     kind: RunKind = "run" if run.item is None else "item"
     if run.owner is not None:
         return Position(of_state("running", run.job, kind), micros(run.execution.attempt_began or 0.0))
+    if run.work.held:
+        # The wake-up is for an answer that has overtaken this write.
+        return Position(
+            of_state("ready", run.job, kind), NEVER + micros(run.created), run.version, waiting_list(run.job, kind)
+        )
     if (due := states.ready_at(run)) is None:
         return Position(of_state(run.state, run.job, kind), NEVER + micros(run.created), run.version)
     return Position(
@@ -104,16 +109,24 @@ def position_of(run: StoredRun, now: float) -> Position:
 
 
 def due_queues(
-    job: str, kind: RunKind, clocks: tuple[float, float], *, paused: bool, scheduled: bool, only_retries: bool
+    job: str,
+    kind: RunKind,
+    clocks: tuple[float, float],
+    *,
+    paused: bool,
+    scheduled: bool,
+    only_retries: bool,
+    incident: bool,
 ) -> tuple[tuple[str, int], ...]:
     """Return the queues from which a worker takes runs, each with the latest time that is due in it.
 
-    A delayed run must be due by both clocks. A ready run always is, whatever the clock of its submitter said.
+    A delayed run must be due by both clocks. A ready run always is, whatever the clock of its submitter said,
+    unless it is held and an ``incident`` is open.
     """
     now = micros(clocks[1])
     due = {} if paused else {"waiting": now, "in_doubt": now}
     if not paused and not only_retries:
-        due["ready"] = NUMBER_MAX
+        due["ready"] = NEVER - 1 if incident else NUMBER_MAX
         if kind == "run":
             due["scheduled"] = micros(min(clocks))
     if scheduled:

@@ -213,7 +213,8 @@ class StepTransaction:
         storage, run = self._storage, self._run
         unique = run.origin.due_ms is not None and (run.item is None or run.item.once_per == "run")
         reusable = not unique and (run.execution.began or storage.now()) - written >= self._job.retention
-        return not reusable and (storage.may_lose_writes() or bool(await storage.losses()))
+        may_lose_writes = storage.backend.promises.records == "may_lose_writes"
+        return not reusable and (may_lose_writes or bool((await storage.incidents()).periods))
 
     async def _call(self, do: Callable[[], Awaitable[Resolution]]) -> Resolution:
         """Call ``do`` inside a savepoint. If ``do`` commits or rolls back, releasing the savepoint fails."""

@@ -199,6 +199,7 @@ class JobDispatcher:
         self._taker.woken(name)
         if not name:
             # The connection was broken, so the store may have failed over and brought back this worker's old claims.
+            self.storage.doubt_writes()
             self._rescuer.check()
 
     def _on_message(self, text: str) -> None:
@@ -208,6 +209,7 @@ class JobDispatcher:
             self.storage.shared.changes += 1
             self._keeper.request()
         if kind == "missed":
+            self.storage.doubt_writes()
             self._ring.refresher.request()
         elif kind == "joined":
             self._ring.joined(subject)
@@ -262,7 +264,7 @@ class JobDispatcher:
 
     def _update_jobs(self, registered: Sequence[ServedJob]) -> None:
         for served in list(self._served):
-            served.follow(self.storage.control(served.job.name))
+            served.follow(self.storage.control(served.job.name), self.storage.has_incident)
             if served in registered or served.stopping:
                 served.reconsider()
         if registered:

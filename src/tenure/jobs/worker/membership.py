@@ -6,10 +6,10 @@ import asyncio
 import contextlib
 import zlib
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import replace
 from typing import Final
 
 from tenure.core.errors import Unavailable
+from tenure.core.promises import may_lose_writes_unnoticed
 from tenure.core.runtime import logs
 from tenure.jobs import sweep
 from tenure.jobs.attempt.claim import Claim, Worker, owner_of
@@ -24,6 +24,11 @@ log = logs.Logger(__name__)
 SKEW_WARNING_S: Final = 30.0
 # A worker waits almost indefinitely for shared resources, because giving up would lose its place in their queue.
 RESOURCE_WAIT_S: Final = 24 * 3600.0
+_REFUSED: Final = "steps without key_ttl, connection or at_least_once will be refused"
+_UNRECOGNIZED: Final = (
+    "a failover opens an incident, but if it loses a whole run and that run is submitted again, its steps without "
+    "key_ttl or connection are repeated"
+)
 
 
 def fingerprint_of(jobs: Iterable[ServedJob]) -> int:
@@ -63,6 +68,7 @@ class WorkerMembership:
     async def join(self) -> Worker:
         """Acquire a worker lease under a new name. Any claims made under the previous lease are abandoned."""
         self.release()
+        self._storage.doubt_writes()
         lease = await self._storage.acquire(self._storage.new_worker_name(), self._lease_time)
         if lease is None:
             raise Unavailable("the worker could not acquire its lease", "it will retry automatically with a new name")
@@ -95,7 +101,7 @@ class WorkerMembership:
     async def has_new_loss(self) -> bool:
         # An idle worker has no other reason to ask whether a failover lost writes.
         with contextlib.suppress(Unavailable):
-            await self._storage.losses()
+            await self._storage.incidents()
         losses = self._storage.backend.known_losses()
         if losses is None or losses == self._losses:
             return False
@@ -121,7 +127,7 @@ class WorkerMembership:
         stored = await self._storage.read_all(Registration)
         for served in self._jobs:
             found = stored.get(served.job.name)
-            if served.registered and (found and replace(found, was_durable=False)) != served.job.registration:
+            if served.registered and found != served.job.registration:
                 served.registered = False
 
     async def register(self) -> list[ServedJob]:
@@ -139,13 +145,10 @@ class WorkerMembership:
             log_retry(storage, job.name, error)
             return
         served.registered = True
-        if first and not job.accept_lost_writes and not job.single_attempt and storage.may_lose_writes():
-            log.warning(
-                "job.may_lose_writes name=%s store=%s hint=steps without key_ttl or connection will be refused "
-                "unless the job has accept_lost_writes=True",
-                job.name,
-                storage.backend.promises.store,
-            )
+        promises = storage.backend.promises
+        if first and not job.single_attempt and promises.records == "may_lose_writes":
+            hint = _REFUSED if may_lose_writes_unnoticed(promises) else _UNRECOGNIZED
+            log.warning("job.may_lose_writes name=%s store=%s hint=%s", job.name, promises.store, hint)
 
     async def advertise(self, worker: Worker) -> bool:
         """Update the worker's record. Return True if the record is new."""

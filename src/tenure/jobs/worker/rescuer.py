@@ -84,7 +84,7 @@ class Rescuer:
 
     async def _clear(self, claim: Claim) -> bool:
         storage = self._storage
-        while (run := await storage.load(claim.key)) is not None:
+        while (run := await storage.peek(claim.key)) is not None:
             if claim.worker.is_executing(claim.key):
                 return False
             with contextlib.suppress(VersionConflictError):

@@ -65,7 +65,7 @@ class ServedJob:
         self.feeds = [Feed(job, kind, self._free, self.dispatch) for kind in job.run_kinds]
         self.schedule: ScheduleTimer | None = None
         self._slots = Slots(job.concurrency, self.dispatch)
-        self._control = Control()
+        self._followed = (Control(), False)
         self._timer: Timer | None = None
 
     def attach(self, host: Host) -> None:
@@ -87,9 +87,9 @@ class ServedJob:
 
     # Methods that react to changes, such as a pause or a shutdown.
 
-    def follow(self, control: Control) -> None:
-        if control != self._control:
-            self._control = control
+    def follow(self, control: Control, has_incident: bool) -> None:
+        if (control, has_incident) != self._followed:
+            self._followed = control, has_incident
             self.reconsider()
 
     def reconsider(self) -> None:

@@ -157,7 +157,7 @@ class StoredPosition(NamedTuple):
     level: int = 0
 
 
-class Incident(NamedTuple):
+class PossibleLoss(NamedTuple):
     """A crash, failover or restore that has not yet been classified as harmless or as a loss. See ``losses.py``.
 
     Attributes:
@@ -277,7 +277,7 @@ class RootBody(Body):
     timeline: str = ""
     created: float = 0.0
     durability: Durability = "none"
-    incidents: tuple[Incident, ...] = ()
+    incidents: tuple[PossibleLoss, ...] = ()
     losses: tuple[Loss, ...] = ()
 
 

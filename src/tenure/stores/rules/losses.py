@@ -1,8 +1,8 @@
 """Decides whether a crash, failover or restore may have lost acknowledged writes.
 
-During the grace period, the event is stored in the root document as an ``Incident``, and the processes that survived it
-report whether their last writes still exist. When the period ends, the incident is recorded as a ``Loss``, unless all
-writes are believed to have survived. These functions only edit the root document, and perform no I/O.
+During the grace period, the event is stored in the root document as a ``PossibleLoss``, and the processes that survived
+it report whether their last writes still exist. When the period ends, it is recorded as a ``Loss``, unless all writes
+are believed to have survived. These functions only edit the root document, and perform no I/O.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import Final
 
 from tenure.core.backend import Loss, with_loss
 from tenure.core.errors import ProtocolError
-from tenure.stores.rules.bodies import Incident, RecordBody, RootBody, Trust, decode
+from tenure.stores.rules.bodies import PossibleLoss, RecordBody, RootBody, Trust, decode
 from tenure.stores.rules.documents import NUMBERS_PER_S
 from tenure.stores.rules.evidence import Confirmed, Evidence
 from tenure.stores.store import RECORDS, Durability, EpochInfo, Seen
@@ -36,7 +36,9 @@ def open_incident(root: RootBody, info: EpochInfo, now: float, durability: Durab
     # If the store does not report its newest write, the root document is the newest write known to have survived.
     since = min(until, info.last_write or root.at)
     loss = Loss(since, until, int(until * NUMBERS_PER_S) + 1, root.cause == "copy")
-    incident = Incident(info.epoch, root.epoch, loss, _initial_trust(root, info, until, durability), info.examined_to)
+    incident = PossibleLoss(
+        info.epoch, root.epoch, loss, _initial_trust(root, info, until, durability), info.examined_to
+    )
     if len(root.incidents) >= INCIDENTS_KEPT:
         _close(root, root.incidents[0])
     root.incidents = (*root.incidents[1 - INCIDENTS_KEPT :], incident)
@@ -64,7 +66,7 @@ def decide(root: RootBody) -> None:
     root.incidents = ()
 
 
-def _close(root: RootBody, incident: Incident) -> None:
+def _close(root: RootBody, incident: PossibleLoss) -> None:
     if incident.trust != "trusted":
         root.losses = with_loss(root.losses, incident.loss)
 
@@ -111,7 +113,7 @@ def apply_evidence(root: RootBody, evidence: Evidence) -> bool:
     return True
 
 
-def _incident_after(root: RootBody, evidence: Evidence) -> Incident | None:
+def _incident_after(root: RootBody, evidence: Evidence) -> PossibleLoss | None:
     """Return the crash, failover or restore that followed the writes in ``evidence``.
 
     Times are compared as well as epochs, because a restore may have brought back a root document from an older epoch.
@@ -137,5 +139,5 @@ def _was_rolled_back(write: Confirmed, found: Seen) -> bool:
     return 0 < now < written
 
 
-def _replace(root: RootBody, incident: Incident) -> None:
+def _replace(root: RootBody, incident: PossibleLoss) -> None:
     root.incidents = tuple(incident if each.epoch == incident.epoch else each for each in root.incidents)

@@ -1,0 +1,30 @@
+"""Describes the store's incident for the dashboard, and records an admin's answer."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import Any
+
+from tenure._coordinator import AsyncCoordinator
+from tenure.core.errors import UsageError
+from tenure.jobs.recovery import EFFECTS, STOP_ORIGINAL, held_work, summary
+
+
+async def describe(coordinator: AsyncCoordinator) -> dict[str, Any]:
+    """Return the open incident and the possible answers. ``id`` is 0 if there is none."""
+    found = await coordinator.jobs.incident()
+    shown = {"id": 0} if found is None else {"id": found.id, "summary": summary(found), "held": held_work(found)}
+    # An id can be too large for a JavaScript number.
+    return {**shown, "id": str(shown["id"]), "effects": EFFECTS, "warning": STOP_ORIGINAL}
+
+
+async def answer(coordinator: AsyncCoordinator, params: dict[str, Any]) -> dict[str, Any]:
+    """Record an answer to the incident with this ``id``. Raises UsageError if the request is invalid."""
+    try:
+        id, text = int(params["id"]), params["restored_to"]
+        # Python 3.10 does not accept the suffix Z.
+        restored_to = datetime.fromisoformat(text.replace("Z", "+00:00")) if text else None
+    except ValueError:
+        raise UsageError("id must be a number, and restored_to a time such as 2026-01-01T02:00:00Z") from None
+    await coordinator.jobs.answer_incident(params["answer"], restored_to=restored_to, id=id)
+    return {"answered": params["answer"]}

@@ -1,0 +1,89 @@
+"""Tests for ``tenure incident``. See ``tests/jobs/test_lost_writes_servers.py`` for its use on real servers."""
+
+from __future__ import annotations
+
+import io
+import json
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import tenure
+from tenure.cli import main
+from tests.jobs.support_jobs import stepping
+from tests.support.losses import open_incident
+
+pytestmark = [pytest.mark.quick, pytest.mark.shows("K13")]
+
+Command = Callable[..., str]
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> Iterator[tenure.Coordinator]:
+    with tenure.connect(f"sqlite:///{tmp_path}/store.db", timeout=30) as coordinator:
+        yield coordinator
+
+
+@pytest.fixture
+def run(tmp_path: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Command:
+    monkeypatch.setattr(main, "configure_logging", lambda *args: None)
+
+    def command(line: str, status: int = 0) -> str:
+        capfd.readouterr()
+        assert main.run([*line.split(), "--connect", f"sqlite:///{tmp_path}/store.db"], prog="tenure") == status
+        return " ".join("".join(capfd.readouterr()).split())
+
+    return command
+
+
+def at_terminal(monkeypatch: pytest.MonkeyPatch, reply: Callable[[], str]) -> None:
+    terminal: Any = type("Terminal", (io.StringIO,), {"isatty": lambda _: True, "readline": lambda _: reply()})
+    monkeypatch.setattr("sys.stdin", terminal())
+
+
+def test_incident_is_shown_and_answered_after_a_question(
+    store: tenure.Coordinator, run: Command, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert run("incident") == "no incident is open"
+    job = stepping(store, str)
+    job.submit("a")
+    open_incident(store)
+    assert job.run("a").state == "ready"
+    shown = run("incident", 1)
+    assert all(text in shown for text in ("1 run of job", "--nothing-lost Everything", "--restored-to TIME", "--copy"))
+    assert json.loads(run("incident --json", 1))["incident"]["held"] == {"job": 1}
+    assert "tenure incident" in run("jobs list", 1)
+    assert "repeated without warning" in run("incident --nothing-lost", 2)
+    at_terminal(monkeypatch, lambda: "\n")
+    assert "nothing was changed" in run("incident --nothing-lost", 2)
+    at_terminal(monkeypatch, lambda: "y\n")
+    assert "The answer was recorded" in run("incident --nothing-lost")
+    assert job.run("a").state == "done"
+    assert "no incident is open" in run("incident --nothing-lost --yes", 2)
+
+
+def test_answer_is_refused_if_another_was_given_during_the_question(
+    store: tenure.Coordinator, run: Command, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def answer_elsewhere() -> str:
+        store.jobs.answer_incident("nothing_lost")
+        return "y\n"
+
+    stepping(store, str).submit("a")
+    open_incident(store)
+    at_terminal(monkeypatch, answer_elsewhere)
+    assert "has been answered" in run("incident --copy", 1)
+    assert store.jobs.run("job", "a").state == "ready"
+
+
+def test_restore_that_tenure_could_not_see_is_declared(store: tenure.Coordinator, run: Command) -> None:
+    job = stepping(store, str)
+    job.submit("a")
+    assert "must include a time zone" in run("incident --restored-to 2020-01-01T02:00", 2)
+    assert "in the future" in run("incident --restored-to 2999-01-01T02:00:00Z", 2)
+    assert "this declares one" in run("incident --restored-to 2020-01-01T02:00:00Z", 2)
+    run("incident --restored-to 2020-01-01T02:00:00Z --yes")
+    assert job.run("a").state == "in_doubt"
+    assert "never, or after " in run("jobs show job a")
