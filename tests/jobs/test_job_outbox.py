@@ -6,7 +6,7 @@ import contextlib
 import itertools
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from datetime import datetime, timedelta, timezone
 from pathlib import Path
 from typing import Any
@@ -164,6 +164,68 @@ def test_row_is_deleted_only_after_its_run_exists(tmp_path: Path, monkeypatch: p
             move(store)
         move(store)
         assert (states(store), rows) == ({"a": "ready"}, [])
+
+
+class Backlog:
+    """An outbox in memory with runs 1 to ``count``, which are read in pages of two."""
+
+    def __init__(self, store: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch, count: int) -> None:
+        monkeypatch.setattr(outbox, "PAGE", 2)
+        self._job = definition_of(tenure.job(store, "job")(print))
+        self.left: dict[int, OutboxRow] = {}
+        for id in range(1, count + 1):
+            self.add(id)
+        store._backend.outbox = Mock(rows=self._rows, delete=lambda ids, *_: [self.left.pop(id, 0) for id in ids])
+
+    def add(self, id: int) -> None:
+        self.left[id] = OutboxRow(id, "job", 0.0, outbox._as_text(self._job.new_run(str(id))).encode(), "")
+
+    def _rows(self, after: int, limit: int, timeout: float) -> list[OutboxRow]:
+        return [self.left[id] for id in sorted(self.left) if id > after][:limit]
+
+
+@pytest.fixture
+def in_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[tenure.Coordinator]:
+    monkeypatch.setattr(outbox, "MOVER_LEASE_S", 3600.0)
+    with tenure.connect(f"memory://{tmp_path.name}", timeout=PATIENCE_S) as store:
+        yield store
+
+
+@pytest.mark.quick
+def test_one_worker_moves_a_backlog_and_the_rows_that_others_left_to_it(
+    in_memory: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    backlog, created, real = Backlog(in_memory, monkeypatch, 5), list[str](), JobStorage.create
+
+    async def create(storage: JobStorage, run: Any) -> bool:
+        created.append(run.id)
+        if created in (["1"], list("12345")):
+            # Another worker polls, the second time for a row that commits after the last page was read.
+            backlog.add(6 if run.id == "5" else 5)
+            move(in_memory)
+        return await real(storage, run)
+
+    monkeypatch.setattr(JobStorage, "create", create)
+    move(in_memory)
+    assert (created, backlog.left) == (list("123456"), {})
+
+
+@pytest.mark.quick
+def test_backlog_waits_only_while_its_mover_has_the_lease_and_a_single_row_needs_none(
+    in_memory: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    backlog = Backlog(in_memory, monkeypatch, 1)
+    frozen = in_memory.acquire("job/.outbox", lease_time=3600)
+    assert frozen is not None
+    with frozen:
+        move(in_memory)
+        assert not backlog.left
+        for id in (2, 3, 4):
+            backlog.add(id)
+        move(in_memory)
+        assert len(backlog.left) == 3
+    move(in_memory)
+    assert states(in_memory) == dict.fromkeys("1234", "ready")
 
 
 def test_outbox_keeps_the_time_of_a_delayed_run(shop: Shop, store: tenure.Coordinator) -> None:

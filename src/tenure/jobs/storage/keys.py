@@ -40,6 +40,7 @@ CONTROL: Final = "job/control/"
 INCIDENTS: Final = CONTROL + ".incidents"
 WORKER_LEASE: Final = "job/.worker/"
 HANGING_LEASE: Final = "job/.hanging/"
+OUTBOX_LEASE: Final = "job/.outbox"
 _is_job_name: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_\-:.]{0,99}").fullmatch
 # Any other id becomes this many of its first characters, so that it can be found by a prefix, followed by a hash.
 HEAD_CHARACTERS: Final = 24

@@ -9,14 +9,16 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Collection, Coroutine, Sequence
+from functools import partial
 from typing import Any, Final
 
-from tenure.core.backend import OutboxRow
+from tenure.core.backend import Outbox, OutboxRow
 from tenure.core.errors import UsageError
 from tenure.core.runtime.steps import without_loop
+from tenure.electors.context import AnyLease
 from tenure.jobs.codec import Unreadable, decode, encode
 from tenure.jobs.records import StoredRun
-from tenure.jobs.storage import JobStorage
+from tenure.jobs.storage import JobStorage, keys
 from tenure.jobs.transactions.databases import (
     Database,
     DjangoDatabase,
@@ -29,6 +31,8 @@ from tenure.jobs.transactions.uncommitted import django_connections, open_django
 
 PAGE: Final = 100
 ROWS_PER_INSERT: Final = 1000
+# How long a backlog waits if the worker that is moving it freezes or dies.
+MOVER_LEASE_S: Final = 5.0
 
 Add = Callable[[JobStorage, Sequence[StoredRun]], Coroutine[Any, Any, int]]
 """A function that creates runs immediately, outside any transaction, and returns how many were new."""
@@ -187,25 +191,44 @@ class OutboxMover:
         self._storage = storage
 
     async def drain(self) -> None:
-        """Move all rows. Each pass starts from the lowest id, because rows can commit out of order."""
-        await self._move(lambda run: True)
+        """Move all rows, unless another worker is doing so.
+
+        Any worker moves a few rows, but a full page needs a lease, or all workers would create the same runs. The
+        holder looks again after releasing it, for the rows that others have left to it in the meantime.
+        """
+        while not await self._move(lambda run: True, stops_at=_is_backlog):
+            if (lease := await self._storage.acquire(keys.OUTBOX_LEASE, MOVER_LEASE_S)) is None:
+                return
+            await self._move_backlog(lease)
+
+    async def _move_backlog(self, lease: AnyLease) -> None:
+        try:
+            await self._move(lambda run: True, stops_at=lambda rows: lease.confidence == "lost")
+            await self._storage.release(lease)
+        finally:
+            lease._release_soon()
 
     async def move(self, job: str, ids: Collection[str]) -> None:
         """Move the rows of these runs, or of the whole job if ``ids`` is empty, so that a command can act on them."""
-        await self._move(lambda run: run.job == job and (not ids or run.id in ids))
+        await self._move(lambda run: run.job == job and (not ids or run.id in ids), stops_at=lambda rows: False)
 
-    async def _move(self, selects: Callable[[StoredRun], bool]) -> None:
-        if self._storage.backend.outbox is None:
-            return
-        after = 0
-        while after := await self._move_page(after, selects):
-            pass
+    async def _move(self, selects: Callable[[StoredRun], bool], stops_at: Callable[[list[OutboxRow]], bool]) -> bool:
+        """Move the selected rows, and return False if ``stops_at`` refused a page.
 
-    async def _move_page(self, after: int, selects: Callable[[StoredRun], bool]) -> int:
-        """Move one page of rows. Return the last row id to continue from, or 0 if this was the last page."""
-        storage, outbox = self._storage, self._storage.backend.outbox
-        assert outbox is not None
-        rows = await storage.call_outbox(lambda timeout_s: outbox.rows(after, PAGE, timeout_s))
+        Each pass starts from the lowest id, because rows can commit out of order.
+        """
+        outbox, after = self._storage.backend.outbox, 0
+        while outbox is not None:
+            if stops_at(rows := await self._storage.call_outbox(partial(outbox.rows, after, PAGE))):
+                return False
+            await self._move_page(outbox, rows, selects)
+            if len(rows) < PAGE:
+                break
+            after = rows[-1].id
+        return True
+
+    async def _move_page(self, outbox: Outbox, rows: list[OutboxRow], selects: Callable[[StoredRun], bool]) -> None:
+        storage = self._storage
         moved: list[int] = []
         first: dict[tuple[str, str], StoredRun] = {}
         for row in rows:
@@ -216,7 +239,10 @@ class OutboxMover:
         await storage.for_each(list(first.values()), storage.create)
         if moved:
             await storage.call_outbox(lambda timeout_s: outbox.delete(moved, rows[0].epoch, timeout_s))
-        return rows[-1].id if len(rows) == PAGE else 0
+
+
+def _is_backlog(rows: list[OutboxRow]) -> bool:
+    return len(rows) == PAGE and any(_run_of(row) is not None for row in rows)
 
 
 def _run_of(row: OutboxRow) -> StoredRun | None:
