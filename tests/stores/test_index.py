@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import json
 from typing import Any
 
 import pytest
@@ -9,7 +11,7 @@ import pytest
 import tenure
 from tenure.core.backend import Write
 from tenure.core.index import Position, Want
-from tenure.stores import Document, Store, lookup
+from tenure.stores import Document, Seen, Store, lookup
 from tenure.stores.providers.memory import MemoryStore
 from tenure.stores.rules.bodies import Unsettled
 from tenure.testing import StoreContract
@@ -35,6 +37,55 @@ class TestDefaults(StoreContract):
     @pytest.fixture
     def store_url(self) -> str:
         return "memory:"
+
+
+class SlowScans(MemoryStore):
+    """A store without an index, whose scans take one simulated second for each document."""
+
+    take, indexed, queue_sizes = Store.take, Store.indexed, Store.queue_sizes
+    now = 0.0
+
+    def scan(self, prefix: str, cursor: Any, timeout: float) -> tuple[dict[str, Seen], object | None]:
+        self.now += 1
+        page = sorted(each for each in super().scan(prefix, None, timeout)[0].items() if each[0] > (cursor or ""))
+        return dict(page[:1]), page[0][0] if len(page) > 1 else None
+
+    def add(self, time: int) -> None:
+        value = json.dumps({"body": {"position": {"queue": "q", "time": time}}}).encode()
+        self.swap(f"r/job/{time:02}", None, Document(str(time), value), TIMEOUT_S)
+
+
+@pytest.fixture
+def slow(url: str, monkeypatch: pytest.MonkeyPatch) -> SlowScans:
+    store = SlowScans(url, lookup.NAMESPACE)
+    monkeypatch.setattr("tenure.stores.store.boot_clock", lambda: store.now)
+    for time in range(1, 13):
+        store.add(time)
+    return store
+
+
+def test_scan_that_exceeds_the_timeout_continues_in_the_next_calls(slow: SlowScans) -> None:
+    def count() -> int | None:
+        with contextlib.suppress(tenure.Unavailable):
+            return slow.queue_sizes("q", 10.0)["q"].records
+        return None
+
+    assert [count() for _ in range(3)] == [None, None, 12]
+    slow.add(13)
+    counts = [count() for _ in range(5)]
+    assert (set(counts), counts[-1]) == ({12, 13}, 13)
+    # An old answer must not pass for a reading of the store's clock.
+    assert [seen.now for seen in slow.take([WANT._replace(limit=1)], 10.0)[0].documents.values()] == [None]
+    slow.now += 3600
+    assert [count() for _ in range(3)] == [None, None, 13]
+
+
+def test_pages_of_a_listing_share_one_scan(slow: SlowScans) -> None:
+    times, after = list[int](), ("q", 0, "")
+    while len(times) < 12:
+        page = slow.indexed("q", after, 3, TIMEOUT_S)
+        times, after = times + [each.time for each in page], page[-1][:3]
+    assert (times, slow.now) == (list(range(1, 13)), 12)
 
 
 def call(coordinator: tenure.Coordinator, method: str, *arguments: object) -> Any:

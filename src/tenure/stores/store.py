@@ -10,6 +10,7 @@ import contextlib
 import math
 import threading
 from abc import ABC, abstractmethod
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, Literal, NamedTuple
 
@@ -24,6 +25,10 @@ DOCUMENT_MAX_BYTES: Final = 200 * 1024
 KEY_MAX_BYTES: Final = 260
 MAX_CONNECTIONS: Final = 5
 BATCH_MAX_REQUESTS: Final = 64
+SCAN_KEPT_S: Final = 60.0
+"""A store without an index forgets a scan that it has neither continued nor used for this long."""
+LISTINGS_KEPT: Final = 16
+"""How many concurrent listings such a store can continue without scanning again."""
 RECORDS: Final = "r/"
 """Prefix for the keys of records."""
 FIRST_EPOCH: Final = "first:"
@@ -207,7 +212,7 @@ class Store(ABC):
 
     def __init__(self, url: str, namespace: str) -> None:
         self.namespace = namespace
-        self.__index, self.__index_lock = ScannedIndex(), threading.Lock()
+        self.__scanner = _IndexScanner()
 
     @abstractmethod
     def open(self, timeout: float) -> Promises:
@@ -259,11 +264,12 @@ class Store(ABC):
         A reservation hides a document from ``take`` for a second, or until the document is written. It is only a hint:
         it changes no version, and it may be lost.
 
-        By default, ``take``, ``indexed`` and ``queue_sizes`` scan all job records on every call, and other processes do
-        not see the reservations. For large volumes, index ``Document.position`` in ``swap`` and override all three.
+        By default, ``take``, ``indexed`` and ``queue_sizes`` scan all job records, and other processes do not see the
+        reservations. If a scan needs more than half of ``timeout``, they answer from the previous one. For large
+        volumes, index ``Document.position`` in ``swap`` and override all three.
         """
-        with self.__scanned(timeout) as found:
-            answers = [self.__index.take(want, boot_clock()) for want in wants]
+        with self.__scanner.updated(self, timeout) as (index, found):
+            answers = [index.take(want, boot_clock()) for want in wants]
         return [Reserved({key: found[key] for key in keys}, next_in_s) for keys, next_in_s in answers]
 
     def indexed(self, prefix: str, after: tuple[str, int, str], limit: int, timeout: float) -> list[Listed]:
@@ -272,33 +278,16 @@ class Store(ABC):
         Start after the given queue, time and key, whose queue never sorts before ``prefix``. Include reserved
         documents, and return fewer than ``limit`` only at the end.
         """
-        with self.__scanned(timeout) as found:
-            entries = self.__index.listed(prefix, after, limit)
+        with self.__scanner.updated(self, timeout, after) as (index, found):
+            entries = index.listed(prefix, after, limit)
+            if len(entries) == limit:
+                self.__scanner.page_ends.append(entries[-1][:3])
         return [Listed(each.queue, each.time, each.key, found[each.key]) for each in entries]
 
     def queue_sizes(self, prefix: str, timeout: float) -> dict[str, QueueSize]:
         """Return the size of each queue that is not empty and whose name starts with ``prefix``."""
-        with self.__scanned(timeout):
-            return self.__index.sizes(prefix)
-
-    @contextlib.contextmanager
-    def __scanned(self, timeout: float) -> Iterator[dict[str, Seen]]:
-        """Scan the documents that can have a position, and keep the index in that state during the block."""
-        deadline, prefix = boot_clock() + timeout, RECORDS + INDEXED_PREFIX
-        found, cursor = self.scan(prefix, None, timeout)
-        while cursor is not None:
-            if (left_s := deadline - boot_clock()) <= 0:
-                raise Unavailable(
-                    f"timed out after scanning {len(found)} job records, because this store has no index",
-                    "keep fewer runs, or use PostgreSQL or Redis",
-                )
-            more, cursor = self.scan(prefix, cursor, left_s)
-            found.update(more)
-        if len({seen.epoch for seen in found.values()}) > 1:
-            raise Unavailable("the store crashed, failed over or was restored during the call")
-        with self.__index_lock:
-            self.__index.update({key: seen.value or b"" for key, seen in found.items()})
-            yield found
+        with self.__scanner.updated(self, timeout) as (index, _):
+            return index.sizes(prefix)
 
     def refresh(self, timeout: float) -> Promises | None:
         """Return the store's current guarantees, as ``open`` would, or None if they never change.
@@ -369,3 +358,71 @@ class Store(ABC):
 
         This must be idempotent, and must not wait for calls that are in flight.
         """
+
+
+class _IndexScanner:
+    """The index of a store that has none. A slow scan is spread over several calls, which get the previous result.
+
+    An old result only delays work, because every change to a listed record is a conditional write.
+
+    Attributes:
+        page_ends: the places at which recent listings continue.
+    """
+
+    def __init__(self) -> None:
+        self.page_ends: deque[tuple[str, int, str]] = deque(maxlen=LISTINGS_KEPT)
+        self._index, self._lock = ScannedIndex(), threading.Lock()
+        self._complete: dict[str, Seen] | None = None
+        self._partial: dict[str, Seen] = {}
+        self._cursor: object | None = None
+        self._used_at = -math.inf
+
+    @contextlib.contextmanager
+    def updated(
+        self, store: Store, timeout: float, after: tuple[str, int, str] | None = None
+    ) -> Iterator[tuple[ScannedIndex, dict[str, Seen]]]:
+        """Provide the index and its documents. A listing that continues at ``after`` needs no new scan."""
+        began = boot_clock()
+        if not self._lock.acquire(timeout=timeout):
+            raise Unavailable("timed out waiting for another scan of the job records")
+        try:
+            if began - self._used_at > SCAN_KEPT_S:
+                self._complete, self._partial, self._cursor = None, {}, None
+            if after in self.page_ends and self._complete is not None:
+                self.page_ends.remove(after)
+                self._used_at, current = began, None
+            else:
+                current = self._scan(store, began, timeout)
+            if self._complete is None:
+                raise Unavailable(
+                    f"this store has no index, and the scan of its job records has only reached {len(self._partial)}",
+                    "try again, keep fewer runs, or use PostgreSQL or Redis",
+                )
+            yield self._index, self._complete if current is None else current
+        finally:
+            self._lock.release()
+
+    def _scan(self, store: Store, began: float, timeout: float) -> dict[str, Seen] | None:
+        """Scan for up to half of the timeout. Return the documents if all of them were read in this call."""
+        is_current = False
+        while (left_s := began + timeout - boot_clock()) > 0:
+            is_current = is_current or self._cursor is None
+            page, self._cursor = store.scan(RECORDS + INDEXED_PREFIX, self._cursor, left_s)
+            self._partial.update(page)
+            self._used_at = boot_clock()
+            if self._cursor is None:
+                found = self._finish()
+                if is_current:
+                    return found
+            if self._used_at - began >= timeout / 2:
+                break
+        return None
+
+    def _finish(self) -> dict[str, Seen]:
+        found, self._partial, self._complete = self._partial, {}, None
+        if len({seen.epoch for seen in found.values()}) > 1:
+            raise Unavailable("the store crashed, failed over or was restored during the call")
+        self._index.update({key: seen.value or b"" for key, seen in found.items()})
+        # Later calls must not report this scan's time and epoch as the current ones.
+        self._complete = {key: Seen(seen.value, seen.version, None) for key, seen in found.items()}
+        return found
