@@ -103,6 +103,12 @@ def test_outbox_wakes_one_client_without_touching_its_row(server: DurablePostgre
         assert first.get(timeout=TIMEOUT_S) == "marker"
 
 
+def pages_read(session: Any, table: str) -> int:
+    session.execute("SELECT pg_stat_force_next_flush()")
+    query = "SELECT heap_blks_hit + heap_blks_read + idx_blks_hit + idx_blks_read FROM pg_statio_user_tables"
+    return int(session.execute(f"{query} WHERE relname = %s", [table]).fetchone()[0])
+
+
 def test_cost_of_take_does_not_grow_with_the_backlog(server: DurablePostgres) -> None:
     """The plans are cached while the table is empty, and its statistics are never updated."""
     url = server.new_database()
@@ -111,21 +117,43 @@ def test_cost_of_take_does_not_grow_with_the_backlog(server: DurablePostgres) ->
         session.execute("ALTER TABLE tenure_documents SET (autovacuum_enabled = off)")
         session.execute("VACUUM ANALYZE tenure_documents")
 
-        def pages_read() -> int:
-            """Call ``take``, and return the number of pages that have been read so far."""
+        def pages_after_take() -> int:
             session.execute(
                 f"CALL {schema.TAKE_PROCEDURE}('default', %s, 'client', false, NULL)", [take.encode([WANT]).decode()]
             )
-            session.execute("SELECT pg_stat_force_next_flush()")
-            query = "SELECT heap_blks_hit + heap_blks_read + idx_blks_hit + idx_blks_read FROM pg_statio_user_tables"
-            return int(session.execute(f"{query} WHERE relname = 'tenure_documents'").fetchone()[0])
+            return pages_read(session, "tenure_documents")
 
         if session.info.server_version < 150_000:
             pytest.skip("this server cannot flush its statistics on demand")
-        pages_read()
+        pages_after_take()
         session.execute(
             "INSERT INTO tenure_documents (namespace, key, version, token, value, queue, queue_time, level)"
             " SELECT 'default', 'r/job/' || n, '', 0, repeat('x', 500), 'q', n, 0 FROM generate_series(1, 20000) n"
         )
-        before = pages_read()
-        assert 0 < pages_read() - before < 150
+        before = pages_after_take()
+        assert 0 < pages_after_take() - before < 150
+
+
+def test_cost_of_waking_and_leaving_does_not_grow_with_the_waiting_list(server: DurablePostgres) -> None:
+    url = server.new_database()
+    with opened(url) as store, psycopg.connect(url, autocommit=True) as session, psycopg.connect(url) as listener:
+        if session.info.server_version < 150_000:
+            pytest.skip("this server cannot flush its statistics on demand")
+        put(store, "r/job/a", document(position=Position("q", 1)))
+        session.execute("ALTER TABLE tenure_waiting SET (autovacuum_enabled = off)")
+        session.execute("VACUUM ANALYZE tenure_waiting")
+        listener.execute("SELECT pg_advisory_lock(hashtextextended(repeat('x', 40) || 5000, 0))")
+
+        def leave() -> None:
+            want = take.encode([WANT._replace(limit=0, wait=False)]).decode()
+            session.execute(f"CALL {schema.TAKE_PROCEDURE}('default', %s, 'client', false, NULL)", [want])
+
+        leave()
+        session.execute(
+            "INSERT INTO tenure_waiting SELECT 'default', 'list', repeat('x', 40) || n, 0,"
+            " now() + n * interval '1 second' FROM generate_series(1, 5000) n"
+        )
+        before = pages_read(session, "tenure_waiting")
+        leave()
+        assert 0 < pages_read(session, "tenure_waiting") - before < 25
+        assert session.execute("SELECT count(*) FROM tenure_waiting").fetchone() == (4999,)

@@ -10,9 +10,13 @@ from datetime import datetime
 import pytest
 
 import tenure
+from tenure.stores.providers._redis_script import SCRIPT
 from tests.stores.support_redis import PATIENCE_S, download_backup, follow, info, sentinel_url, watched
 from tests.stores.support_servers import Redis
 from tests.support import eventually
+from tests.support.required import library
+
+redis = library("redis", "redis")
 
 
 @pytest.fixture
@@ -53,6 +57,40 @@ def test_listing_cost_is_independent_of_other_records(server: Redis) -> None:
         assert len(list(coordinator.records.list("open/"))) == 1
         # A periodic check of the server's settings may happen at the same time.
         assert requests(server) - before <= 3
+
+
+def script(server: Redis, *arguments: object) -> int:
+    """Call the adapter's script, and return how many members of the namespace it has read."""
+    counting = """local read, real = 0, redis
+        local redis = {pcall = real.pcall, sha1hex = real.sha1hex, call = function(command, ...)
+            local reply = real.call(command, ...)
+            if string.find(command, 'RANGE') then read = read + #reply end
+            return reply
+        end}
+        local function run() %s end
+        run()
+        return read"""
+    return int(server.execute("EVAL", counting % SCRIPT.decode(), 1, "tenure:default", "*", *arguments))
+
+
+def test_waking_and_expiry_read_only_a_few_of_the_waiting_clients(server: Redis) -> None:
+    for number in range(200):
+        script(server, "take", f"client{number}", 0, "list 0 1 1 q 0")
+    assert script(server, "take", "newest", 1, "list 0 1 1 q 0") < 20
+    with contextlib.closing(redis.Redis.from_url(server.url).pubsub()) as listener:
+        listener.subscribe("tenure:default:client190")
+        assert listener.get_message(timeout=PATIENCE_S)["type"] == "subscribe"
+        assert script(server, "many", "r/job/a   list 0123456789abcdef\1q 0000000000000001 0\1{}") < 40
+        assert listener.get_message(timeout=PATIENCE_S)["data"] == b"#waiting list"
+
+
+def test_expired_waiters_leave_nothing_behind(server: Redis) -> None:
+    for name in ("a", "b"):
+        server.execute("ZADD", "tenure:default", 0, f"#w {name} {10**15} gone 0", 0, f"#c {name} gone {10**15} 0")
+    script(server, "take", "client", 1, "a 0 1 1 q 0")
+    script(server, "take", "client", 0, "a 0 1 1 q 0")
+    members = server.execute("ZRANGE", "tenure:default", 0, -1)
+    assert [member[:4] for member in members] == ["#c a", "#epo", "#w a"]
 
 
 def test_idle_process_holds_at_most_two_connections(server: Redis) -> None:

@@ -7,8 +7,8 @@ whole namespace or none of it.
 
 A document with a position has ``QUEUE TIME LEVEL`` between its id and its value, enclosed in SOH characters. It also
 has an index entry, ``#q QUEUE TIME KEY LEVEL RESERVED``, whose time is padded to 16 digits. A client on a waiting list
-is a member ``#w LIST CLIENT LEVEL JOINED``, and is woken on its own channel. ``RESERVED`` and ``JOINED`` are the
-server's times in microseconds.
+is a member ``#w LIST JOINED CLIENT LEVEL``, which is found through ``#c LIST CLIENT JOINED LEVEL``. It is woken on its
+own channel. ``RESERVED`` and ``JOINED`` are the server's times in microseconds.
 
 The member ``#epoch`` records the epoch, its start time, the server on which it was last used, the time of the last
 write, and the time of the last write before the epoch started.
@@ -121,29 +121,45 @@ local function entry_of(key, document)
     if queue then return '#q ' .. queue .. ' ' .. at .. ' ' .. key, level end
 end
 
--- Returns the waiters whose members start with the prefix, and deletes those that have expired.
-local function waiters(prefix)
-    local found = {}
-    for _, member in ipairs(redis.call('ZRANGEBYLEX', set, '[' .. prefix .. ' ', '(' .. prefix .. '!')) do
-        local client, level, joined = string.match(member, '^#w %S+ (%S+) (%d+) (%d+)')
-        if microseconds - joined >= WAITING then
-            replace(member)
-        else
-            found[#found + 1] = {member = member, client = client, level = tonumber(level), joined = tonumber(joined)}
-        end
-    end
-    return found
+-- Turns either member of a waiter into the other one, apart from its first word.
+local function swapped(member)
+    local list, second, third, level = string.match(member, '^%S+ (%S+) (%S+) (%S+) (%S+)')
+    return table.concat({'', list, third, second, level}, ' ')
 end
 
-local function wake_one(list, level)
-    local found = waiters('#w ' .. list)
-    table.sort(found, function(a, b) return a.joined > b.joined end)
-    for _, waiter in ipairs(found) do
-        if waiter.level >= level then
-            replace(waiter.member)
-            -- If nobody receives the message, that client has gone.
-            if redis.pcall('PUBLISH', set .. ':' .. waiter.client, WAITING_LIST .. ' ' .. list) ~= 0 then return end
+local function remove_waiter(member)
+    redis.call('ZREM', set, member, '#c' .. swapped(member))
+end
+
+local oldest_waiter = string.format(' %.0f', microseconds - WAITING)
+
+local function expire_waiters()
+    local from = '[#w '
+    while true do
+        local first = redis.call('ZRANGEBYLEX', set, from, '(#w!', 'LIMIT', '0', '1')[1]
+        if not first then return end
+        local prefix = string.match(first, '^#w %S+')
+        for _, member in ipairs(redis.call('ZRANGEBYLEX', set, '[' .. first, '(' .. prefix .. oldest_waiter)) do
+            remove_waiter(member)
         end
+        from = '(' .. prefix .. '!'
+    end
+end
+
+local function wake_one(list, needed)
+    local from, page = '(#w ' .. list .. '!', 4
+    while true do
+        local members = redis.call('ZREVRANGEBYLEX', set, from, '[#w ' .. list .. oldest_waiter, 'LIMIT', '0', page)
+        for _, member in ipairs(members) do
+            local client, level = string.match(member, '(%S+) (%d+)$')
+            if tonumber(level) >= needed then
+                remove_waiter(member)
+                -- If nobody receives the message, that client has gone.
+                if redis.pcall('PUBLISH', set .. ':' .. client, WAITING_LIST .. ' ' .. list) ~= 0 then return end
+            end
+        end
+        if #members < page then return end
+        from, page = '(' .. members[page], page * 2
     end
 end
 
@@ -185,13 +201,13 @@ local function take(reply, client, request)
     end
     reply[header] = taken .. ' ' .. (gap and string.format('%.0f', gap) or 'inf')
     if list == '' then return end
-    local name = '#w ' .. list .. ' ' .. client
-    local waiter = get(name)
+    local before = get('#c ' .. list .. ' ' .. client)
+    if before then remove_waiter('#w' .. swapped(before)) end
     if wait == '1' and (taken == 0 or taken < tonumber(limit)) then
-        replace(waiter, name .. ' ' .. level .. string.format(' %.0f', microseconds))
-    else
-        if waiter then replace(waiter) end
-        if gap and gap <= WAKE_AHEAD then wake_one(list, 0) end
+        local member = string.format('#w %s %.0f %s %s', list, microseconds, client, level)
+        redis.pcall('ZADD', set, '0', member, '0', '#c' .. swapped(member))
+    elseif gap and gap <= WAKE_AHEAD then
+        wake_one(list, 0)
     end
 end
 
@@ -229,7 +245,7 @@ elseif operation == 'scan' then
         reply[index + 1] = member
     end
 elseif operation == 'take' then
-    if ARGV[4] == '1' then waiters('#w') end
+    if ARGV[4] == '1' then expire_waiters() end
     for index = 5, #ARGV do take(reply, ARGV[3], ARGV[index]) end
 elseif operation == 'indexed' then
     for index, member in ipairs(redis.call('ZRANGEBYLEX', set, ARGV[3], ARGV[4], 'LIMIT', '0', ARGV[5])) do

@@ -46,7 +46,7 @@ CREATE UNLOGGED TABLE IF NOT EXISTS tenure_epoch (
 );
 -- A row without an id marks a new installation.
 INSERT INTO tenure_epoch SELECT WHERE NOT EXISTS (SELECT FROM tenure_database);
-"""  # noqa: E501
+"""
 
 _ANY_FENCE: Final = "hashtextextended('tenure_fence', 0)"
 
@@ -98,7 +98,7 @@ BEGIN
         PERFORM set_config('idle_in_transaction_session_timeout', $4::text, true);
     END IF;
 END $$;
-"""  # noqa: E501
+"""
 
 DATABASE_OID: Final = "(SELECT oid FROM pg_database WHERE datname = current_database())"
 IS_ORIGINAL: Final = f"xmin = written_by AND table_oid = 'tenure_documents'::regclass AND database_oid = {DATABASE_OID}"
@@ -113,7 +113,7 @@ _BEGIN_HINTS: Final = """COMMIT;
     SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
     ignored := set_config('enable_seqscan', 'off', true) || set_config('enable_bitmapscan', 'off', true)
         || set_config('enable_sort', 'off', true) || set_config('jit', 'off', true)
-        || set_config('plan_cache_mode', 'force_generic_plan', true) || set_config('synchronous_commit', 'off', true);"""  # noqa: E501
+        || set_config('plan_cache_mode', 'force_generic_plan', true) || set_config('synchronous_commit', 'off', true);"""
 _EXPIRED: Final = f"joined <= statement_timestamp() - interval '{WAITING_S} seconds'"
 IS_WAITING: Final = f"NOT {_EXPIRED} AND NOT pg_try_advisory_xact_lock_shared(hashtextextended(client, 0))"
 """An SQL condition for the rows of ``tenure_waiting`` whose client can be woken. See ``listen``."""
@@ -121,7 +121,7 @@ IS_WAITING: Final = f"NOT {_EXPIRED} AND NOT pg_try_advisory_xact_lock_shared(ha
 
 def listen(namespace: str, client: str) -> str:
     """Return SQL that subscribes a session, and takes a lock that tells writers that the client is still alive."""
-    return f"""LISTEN "tenure_{namespace}"; LISTEN "{client}"; SELECT pg_try_advisory_lock(hashtextextended('{client}', 0))"""  # noqa: E501
+    return f"""LISTEN "tenure_{namespace}"; LISTEN "{client}"; SELECT pg_try_advisory_lock(hashtextextended('{client}', 0))"""
 
 
 def _wake(name: str, level: str, count: str) -> str:
@@ -131,12 +131,11 @@ def _wake(name: str, level: str, count: str) -> str:
     looks for waiters, and a waiter commits its row before its last look at the queues, so one of them sees the other.
     """
     return f"""WITH woken AS (
-                DELETE FROM tenure_waiting WHERE namespace = space AND list = {name} AND client = ANY (ARRAY(
-                    SELECT client FROM tenure_waiting
-                    WHERE namespace = space AND list = {name} AND level >= {level}
-                        AND {IS_WAITING}
-                    ORDER BY joined DESC LIMIT {count} FOR UPDATE SKIP LOCKED))
-                RETURNING client)
+                SELECT ctid AS place, client FROM tenure_waiting
+                WHERE namespace = space AND list = {name} AND level >= {level}
+                    AND {IS_WAITING}
+                ORDER BY joined DESC LIMIT {count} FOR UPDATE SKIP LOCKED),
+            removed AS (DELETE FROM tenure_waiting WHERE ctid = ANY (ARRAY(SELECT place FROM woken)))
             SELECT count(pg_notify(client, '{WAITING_LIST} ' || {name})) INTO ignored FROM woken;"""
 
 
@@ -248,12 +247,12 @@ BEGIN
     ignored := set_config('lock_timeout', '0', true);
     COMMIT;
 END $$;
-"""  # noqa: E501
+"""
 
 # The rows of one queue that a request could take. A reservation also ends if the server's clock is set back.
 _FREE: Final = f"""FROM tenure_documents
                 WHERE namespace = space AND queue = q.name AND level <= field[2]::bigint
-                    AND (reserved BETWEEN started - interval '{RESERVATION_S} seconds' AND started + interval '{RESERVATION_S} seconds') IS NOT TRUE"""  # noqa: E501
+                    AND (reserved BETWEEN started - interval '{RESERVATION_S} seconds' AND started + interval '{RESERVATION_S} seconds') IS NOT TRUE"""
 _QUEUES: Final = "unnest(string_to_array(field[5], ','), string_to_array(field[6], ',')::bigint[]) q (name, latest)"
 
 # Every query reads the index in order and stops early, so its cost does not depend on the length of a queue. See
@@ -329,7 +328,7 @@ BEGIN
     reply := array_to_string(ARRAY[epoch, array_to_string(gaps, ',', '')] || answers, chr(30));
     COMMIT;
 END $$;
-"""  # noqa: E501
+"""
 
 _OUTBOX: Final = """
 -- The workers that wait for runs, and the channels on which they listen. Losing a row only delays a run.
@@ -341,6 +340,8 @@ CREATE UNLOGGED TABLE IF NOT EXISTS tenure_waiting (
     joined timestamptz NOT NULL,
     PRIMARY KEY (namespace, list, client)
 ) WITH (fillfactor = 50);
+-- The condition keeps the planner from using this index to find one client.
+CREATE INDEX IF NOT EXISTS tenure_waiting_newest ON tenure_waiting (namespace, list, joined) WHERE joined IS NOT NULL;
 -- Your transactions insert their submitted runs here, and workers move them to tenure_documents.
 CREATE TABLE IF NOT EXISTS tenure_outbox (
     namespace text COLLATE "C",
@@ -358,7 +359,7 @@ _PRIVILEGES: Final = f"""
 -- Supabase grants every new table to these roles, and so to its public API.
 DO $$ BEGIN REVOKE ALL ON {TABLE_NAMES} FROM anon, authenticated; EXCEPTION WHEN undefined_object THEN END $$;
 -- If another role runs this: GRANT SELECT, INSERT, UPDATE, DELETE ON {TABLE_NAMES} TO your_role;
--- If another role runs this: GRANT EXECUTE ON ROUTINE {BATCH_PROCEDURE}, {TAKE_PROCEDURE}, tenure_fence TO your_role;"""  # noqa: E501
+-- If another role runs this: GRANT EXECUTE ON ROUTINE {BATCH_PROCEDURE}, {TAKE_PROCEDURE}, tenure_fence TO your_role;"""
 
 SETUP: Final = _TABLES + _OUTBOX + _TRUNCATE_TRIGGER + _FENCE + _BATCH + _TAKE + _PRIVILEGES
 OUTBOX_SETUP: Final = _OUTBOX + _PRIVILEGES
