@@ -101,7 +101,6 @@ class RaftBackend(Backend):
         UsageError: ``timeout`` or ``node_id`` is invalid.
     """
 
-    lists_in_order = True
     limits_records = True
 
     def __init__(

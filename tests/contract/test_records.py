@@ -211,12 +211,12 @@ def test_watch_yields_existing_records_then_changes(pair: CoordinatorPair, form:
     assert take() is None
 
 
-def test_listing_is_sorted_if_backend_lists_in_order(pair: CoordinatorPair, name: str) -> None:
+def test_listing_has_each_key_once_and_is_sorted_on_raft(pair: CoordinatorPair, name: str) -> None:
     keys = [f"{name}/{suffix}" for suffix in ("b", "a/b", "a", "B", "a-", "a0", "_")]
     for key in keys:
         pair.one.records.put(key, b"")
     listed = [key for key, _ in pair.other.records.list(f"{name}/")]
-    assert (listed if pair.other._backend.lists_in_order else sorted(listed)) == sorted(keys)
+    assert (listed if pair.other.promises.store == "raft" else sorted(listed)) == sorted(keys)
 
 
 @pytest.mark.needs("raft_group")

@@ -197,7 +197,6 @@ class Backend(ABC):
         skips_rate_limits: whether to ignore rate limits. The test helper ``JobDriver`` sets this, because its clock
             does not advance while a job runs.
         carries_messages: whether ``subscribe`` and ``Write.message`` work, at least within this process.
-        lists_in_order: whether ``records`` returns keys in ascending order.
         limits_records: whether the capacity for records is limited, in which case ``records_used`` is supported.
         outbox: the transactional outbox, or None if the backend does not have one.
         close_jobs: set by the job engine. ``close_jobs(backend, limit_s, blocking)`` closes the backend's jobs, waits
@@ -211,7 +210,6 @@ class Backend(ABC):
     promises: Promises
     skips_rate_limits = False
     carries_messages = False
-    lists_in_order = False
     limits_records = False
     outbox: Outbox | None = None
     close_jobs: Callable[[Backend, float, bool], Awaitable[float]] | None = None

@@ -100,7 +100,6 @@ class StoreBackend(Backend):
         super().__init__(loop, HeldLeases(loop), timeout_s=DefaultTimeout(timeout_s), node_id=default_node_id(), io=io)
         self._known = known or Promises(target.shown.partition(":")[0], loss="noticed", records="may_lose_writes")
         self.documents = Documents(loop, loop.store.clock_step, target.clocks, loop.store.reuses_versions)
-        self.lists_in_order = loop.store.scans_in_order
         self.outbox = loop.store.outbox()
         self.grace = Grace(self.documents, target.grace_s, lambda: loop.store.durability)
         self._rules = LeaseRules(self.documents, self.grace, loop.store.fences_transactions)
