@@ -8,6 +8,7 @@ import statistics
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
+from unittest import mock
 
 import psycopg
 import pytest
@@ -15,11 +16,13 @@ import pytest
 import tenure
 from tenure.core.backend import Write
 from tenure.core.index import Want
+from tenure.core.promises import Promises
 from tenure.core.runtime.steps import without_loop
 from tenure.jobs import Run, slots
 from tenure.jobs.storage.access import BackendAccess
 from tenure.jobs.worker import dispatcher, ring, taker
 from tenure.jobs.worker.cleaner import Cleaner
+from tenure.jobs.worker.rescuer import Rescuer
 from tenure.jobs.worker.taker import Taker
 from tenure.testing import eventually
 from tests.jobs.support_queue import Counts, add_idle_runs, backend, kinds, workers
@@ -430,3 +433,23 @@ def test_worker_reclaims_own_claim_restored_by_lost_writes(monkeypatch: pytest.M
         without_loop(real(BackendAccess(coordinator), claim))
         eventually(lambda: coordinator.jobs.run("job", "a").state == "done", 20, "the run is done again")
     assert called == ["a", "a"]
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(("records", "expected"), [("durable", 0), ("may_lose_writes", 1)])
+def test_reconnecting_worker_lists_running_runs_only_if_old_claims_can_return(
+    monkeypatch: pytest.MonkeyPatch, records: Any, expected: int
+) -> None:
+    checks, counted = list[None](), queue.SimpleQueue[int]()
+    monkeypatch.setattr(Rescuer, "check", lambda _: checks.append(None))
+
+    def reconnect() -> None:
+        (worker,) = dispatcher._dispatchers[coordinator._backend].values()
+        checks.clear()
+        with mock.patch.object(worker, "backend", mock.Mock(promises=Promises("store", records=records))):
+            worker._woken("")
+        counted.put(len(checks))
+
+    with tenure.local() as coordinator, one_step(coordinator, "job", str):
+        coordinator._backend.loop.post(reconnect)
+        assert counted.get(timeout=60) == expected

@@ -197,7 +197,7 @@ class JobDispatcher:
 
     def _woken(self, name: str) -> None:
         self._taker.woken(name)
-        if not name:
+        if not name and self.backend.promises.records == "may_lose_writes":
             # The connection was broken, so the store may have failed over and brought back this worker's old claims.
             self.storage.doubt_writes()
             self._rescuer.check()
