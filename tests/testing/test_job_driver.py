@@ -56,6 +56,15 @@ def test_every_crash_visits_each_crash_point_and_exposes_effect_outside_step(ten
     assert counts == {"before charge": 1, "after charge": 1, "end": 2, None: 1}
 
 
+def test_crash_that_never_happens_fails_the_test_but_hides_no_other_error(tenure_local: tenure.Coordinator) -> None:
+    job = tenure.job(tenure_local, "job")(lambda run: run.step("charge", str))
+    message = r"Crash\('after', 'chrage', skip=0\) never happened.*before charge, after charge, end"
+    with pytest.raises(AssertionError, match=message), JobDriver(job, Crash("after", "chrage")) as driver:
+        driver.run("a")
+    with pytest.raises(ZeroDivisionError), JobDriver(job, Crash("after", "chrage")):
+        raise ZeroDivisionError
+
+
 def test_asyncio_job_is_driven_from_a_plain_test(tenure_local: tenure.Coordinator) -> None:
     async def send(key: str) -> None:
         pass

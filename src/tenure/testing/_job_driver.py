@@ -36,6 +36,8 @@ class _Crashed(BaseException):
 class Crash:
     """Tells a ``JobDriver`` where to simulate a single worker crash.
 
+    If the crash has not happened when the driver's ``with`` block ends, the driver raises AssertionError.
+
     Args:
         when: ``"before"`` a step's function is called, ``"after"`` it returns but before its result is stored, or at
             the ``"end"`` of the job's function. By default, any of these points matches.
@@ -51,15 +53,25 @@ class Crash:
     ) -> None:
         if when is not None and when not in CRASH_POINTS:
             raise UsageError(f"when={when!r} is not valid", 'pass "before", "after" or "end"')
-        self._when, self._step, self._left = when, step, skip
+        self._when, self._step, self._skip, self._left = when, step, skip, skip
+        self._is_required = True
+        self._passed: dict[str, None] = {}
         self.happened: str | None = None
 
     def _reach(self, when: str, step: str) -> None:
+        self._passed[point := f"{when} {step}".strip()] = None
         if self.happened is None and self._when in (None, when) and self._step in (None, step):
             self._left -= 1
             if self._left < 0:
-                self.happened = f"{when} {step}".strip()
+                self.happened = point
                 raise _Crashed
+
+    def _check_happened(self) -> None:
+        if self._is_required and self.happened is None:
+            raise AssertionError(
+                f"Crash({self._when!r}, {self._step!r}, skip={self._skip}) never happened, so nothing was tested. "
+                f"The jobs passed these points: {', '.join(self._passed) or 'none'}"
+            )
 
     def __repr__(self) -> str:
         return f"<Crash {self.happened or 'that has not happened'}>"
@@ -72,7 +84,9 @@ def every_crash() -> Iterator[Crash]:
     a crash.
     """
     for skip in itertools.count():
-        yield (crash := Crash(skip=skip))
+        crash = Crash(skip=skip)
+        crash._is_required = False
+        yield crash
         if crash.happened is None:
             return
 
@@ -115,6 +129,7 @@ class JobDriver:
             raise UsageError(f"crash must be a Crash, got {type(crash).__name__}", "pass several jobs as a list")
         owners = [definition_of(job).storage.coordinator.blocking for job in given]
         in_use = [own for own, job in zip(owners, given, strict=True) if job.started and not job.closed]
+        self._crash = crash
         self._errors: list[BaseException] = []
         with contextlib.ExitStack() as stack:
             fakes = [own for own in owners if isinstance(own, FakeCoordinator)]
@@ -224,6 +239,8 @@ class JobDriver:
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self._stack.close()
+        if error is None and self._crash is not None:
+            self._crash._check_happened()
 
 
 def _checked(jobs: object) -> list[Job | AsyncJob]:
