@@ -92,7 +92,7 @@ class Invocation:
     # Methods that run on the call's own thread or task.
 
     async def perform(self) -> None:
-        """Run the body and record its outcome."""
+        """Run the body and record its outcome. For an ordinary run, the body is ``job_function`` in ``calls.py``."""
         resources = [self._shown(each) for each in self.claim.resources]
         # The last lease pushed becomes ``current_lease()``. For a job, that must be the run's lease. For a schedule, it
         # must be the lease on the schedule's name.

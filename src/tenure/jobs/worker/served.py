@@ -148,19 +148,21 @@ class ServedJob:
         return True
 
     def _start_from(self, feed: Feed, worker: Worker) -> bool:
-        if feed.is_due:
-            feed.begin_turn()
-            self._execute(
-                lambda _: take_turn(self.job, worker, self.runner, feed.kind),
-                lambda outcome: self._turn_ended(feed, outcome),
-            )
-        elif (found := feed.pop(self._loop.clock())) is not None:
-            self._execute(
-                lambda slot: self._attempt(worker, found, slot),
-                lambda outcome: self._run_ended(feed, outcome),
-            )
-        else:
+        """Start the next run that the feed has reserved. Return False if it has nothing to start."""
+        if (found := feed.pop(self._loop.clock())) is None:
+            return self._start_turn(feed, worker)
+        self._execute(lambda slot: self._attempt(worker, found, slot), lambda outcome: self._run_ended(feed, outcome))
+        return True
+
+    def _start_turn(self, feed: Feed, worker: Worker) -> bool:
+        """Start on a run that needs leases, if one is due. Such runs are only reserved once the leases are held."""
+        if not feed.is_due:
             return False
+        feed.begin_turn()
+        self._execute(
+            lambda _: take_turn(self.job, worker, self.runner, feed.kind),
+            lambda outcome: self._turn_ended(feed, outcome),
+        )
         return True
 
     async def _attempt(self, worker: Worker, found: tuple[str, Record], slot: Slot) -> Disposition:

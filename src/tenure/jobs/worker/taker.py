@@ -34,7 +34,7 @@ class Feed:
 
     Args:
         free: returns the number of free slots, or None if the worker must not start this job.
-        answered: called after each answer from the backend.
+        answered: called after each answer from the backend. This is ``ServedJob.dispatch``, which starts the runs.
 
     Attributes:
         ask_at: when to ask, on the monotonic clock.
