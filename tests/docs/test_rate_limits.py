@@ -11,6 +11,7 @@ import pytest
 
 from tests.docs.markdown import examples
 from tests.docs.support_shop import open_shop
+from tests.support import eventually
 
 EXAMPLES = examples("docs/jobs/rate-limits.md")
 PROGRAM = EXAMPLES["billing"]
@@ -19,7 +20,7 @@ ITEM_CONCURRENCY = 16
 
 
 @pytest.mark.timeout(240)
-def test_whole_loop_waits_for_retry_after(tmp_path: Path) -> None:
+def test_whole_loop_waits_for_retry_after_and_a_declined_card_is_tried_again(tmp_path: Path) -> None:
     with open_shop(tmp_path, PROGRAM, customers=30) as shop:
         jobs, began = shop.coordinator.jobs, datetime.now(timezone.utc)
         shop.stripe.rate_limit, shop.stripe.retry_after = 0, "3600"
@@ -33,7 +34,12 @@ def test_whole_loop_waits_for_retry_after(tmp_path: Path) -> None:
         for run in (loop, *items):
             jobs.retry("billing", run.id)
         shop.start_worker()
-        shop.wait_until_billed(shop.customers[:-1])
+        eventually(lambda: shop.stripe.charged() == shop.customers[:-1], 90, "the other customers are charged")
+        (declined,) = eventually(lambda: list(jobs.runs("billing", state="failed")), 90, "one item has failed")
+
+        shop.stripe.declined = set()
+        shop.reader.run(f"tenure jobs resolve billing {declined.id} --not-done --new-key")
+        shop.wait_until_billed(shop.customers)
 
 
 @pytest.mark.timeout(240)

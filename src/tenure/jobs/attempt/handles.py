@@ -89,8 +89,8 @@ class Run(_RunBase[Lease]):
     ) -> T:
         """Call ``do(key)`` unless this step has already completed, and return its stored result.
 
-        If ``do`` raises, the attempt ends, and an ``except Exception`` around the step does not catch the error. For
-        that reason, return a permanent failure such as a declined card as the step's result. Raise ``NotDone`` if you
+        If ``do`` raises, the attempt ends, and an ``except Exception`` around the step does not catch the error. To
+        continue after a failure, return it as the step's result, which is then final. Raise ``NotDone`` if you
         know that the call had no effect. After any other error or a crash, the outcome is unknown, and the arguments
         below determine how tenure recovers. If none of them applies, the run is in doubt until an operator resolves it.
 
