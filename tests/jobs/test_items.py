@@ -125,7 +125,7 @@ def test_retention_of_an_item_counts_from_when_it_was_last_seen(tenure_fake: Fak
 
 @pytest.mark.parametrize("once_per", [None, "customer"])
 def test_error_for_a_missing_once_per_explains_both_values(tenure_local: tenure.Coordinator, once_per: Any) -> None:
-    with pytest.raises(tenure.UsageError, match=r'"run".*nightly report.*"item".*only once, ever.*\(customer, month\)'):
+    with pytest.raises(tenure.UsageError, match=r'"run".*nightly report.*"item".*retention.*\(customer, month\)'):
         tenure.job(tenure_local, "job", each=pages([]), once_per=once_per)
 
 

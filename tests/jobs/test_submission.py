@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import re
 from collections.abc import Callable
 from datetime import datetime, timedelta, timezone
 from typing import Any
@@ -142,6 +143,53 @@ def test_arguments_must_fit_the_function(tenure_local: FakeCoordinator, args: tu
             with pytest.raises(tenure.UsageError, match=rf"'job'.*\(run, address, subject\).*{message}"):
                 submit("a", *args)
     assert states(tenure_local) == {}
+
+
+def test_keyword_arguments_are_refused(tenure_local: FakeCoordinator) -> None:
+    blocking: Any = tenure.job(tenure_local, "job")(mail)
+    awaited: Any = tenure.aio.job(tenure_local, "job")(lambda run, address: asyncio.sleep(0))
+    for method in (blocking.submit, blocking.run, awaited.submit, awaited.run):
+        with pytest.raises(tenure.UsageError, match=r"address=.*positional"):
+            asyncio.run(method("a", address="ada"))
+
+
+@pytest.mark.parametrize(
+    ("function", "options", "message"),
+    [
+        (lambda run: None, {"each": pages([1]), "once_per": "run"}, r"function.*\(run\).*with \(run, item\)"),
+        (mail, {"each": lambda: [1], "once_per": "run"}, r"each=.*\(\).*with \(run, after\)"),
+        (mail, {"every": 60}, r"function.*\(run, address, subject\).*with \(run\)"),
+        (mail, {"on_error": lambda error: None}, r"on_error=.*with \(run, exception\)"),
+    ],
+)
+def test_function_that_could_never_be_called_is_refused(
+    tenure_local: FakeCoordinator, function: Any, options: Any, message: str
+) -> None:
+    with pytest.raises(tenure.UsageError, match=message):
+        tenure.job(tenure_local, "job", **options)(function)
+
+
+def test_schedule_must_take_its_time(tenure_local: FakeCoordinator) -> None:
+    function: Any = lambda: None  # noqa: E731
+    with pytest.raises(tenure.UsageError, match=r"with \(due\)"):
+        tenure.scheduled(tenure_local, "job", every=60)(function)
+
+
+def test_queued_run_that_does_not_fit_says_so_and_waits_for_other_code(tenure_fake: FakeCoordinator) -> None:
+    old = tenure.job(tenure_fake, "job")(lambda run: None)
+    old.submit("a")
+    with JobDriver(tenure.job(tenure_fake, "job")(mail), raise_errors=False) as driver:
+        driver.advance(0)
+    run = tenure_fake.jobs.run("job", "a")
+    assert run.state == "waiting"
+    assert re.search(r"\(run, address, subject\).*0 more.*deploy.*cancel", run.error or "")
+    tenure_fake.jobs.retry("job", "a")
+    assert old.run("a").state == "done"
+
+
+def test_type_error_inside_the_function_is_reported_unchanged(tenure_fake: FakeCoordinator) -> None:
+    run = tenure.job(tenure_fake, "job")(lambda run, number: len(number)).run("a", 17)
+    assert run.error == "TypeError: object of type 'int' has no len()"
 
 
 def with_address(function: Callable[..., None]) -> Callable[..., None]:

@@ -229,7 +229,7 @@ class Application(ABC):
                 return function(*args)
 
         wrapper: Any = functools.wraps(function)(call_async if is_async(function) else call)
-        # ``submit`` checks its arguments against this signature.
+        # The job checks its arguments against this signature.
         wrapper.__signature__ = signature_of(function)
         return wrapper
 
@@ -251,7 +251,9 @@ class Application(ABC):
             found = await asyncio.to_thread(page, run, after)
             return await found if isinstance(found, Awaitable) else found
 
-        return page_async if job_is_async else page
+        wrapper: Any = page_async if job_is_async else page
+        wrapper.__signature__ = signature_of(each)
+        return wrapper
 
     # Starting and stopping.
 

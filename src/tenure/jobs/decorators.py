@@ -9,7 +9,7 @@ import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from dataclasses import replace
 from datetime import datetime
-from typing import Any, Generic, Literal, Protocol, TypeVar, cast, overload
+from typing import Any, Generic, Literal, NoReturn, Protocol, TypeVar, cast, overload
 
 from tenure.core.arguments import Seconds
 from tenure.core.coordinator import AnyCoordinator, AsyncBaseCoordinator, BaseCoordinator
@@ -23,10 +23,11 @@ from tenure.jobs.attempt.runners import Runner, Tasks, Threads
 from tenure.jobs.children import reset_sigterm_in_children
 from tenure.jobs.client import Client
 from tenure.jobs.closing import UNREGISTER_WAIT_S, ActiveJob, close_jobs_at_exit, is_called_from
-from tenure.jobs.definition import Definition, JobSettings, LoopSettings, ScheduleSettings, takes
+from tenure.jobs.definition import Definition, JobSettings, LoopSettings, ScheduleSettings, check_parameters, takes
 from tenure.jobs.signatures import F_co, typed_for_loops, typed_run, typed_submit
 from tenure.jobs.status import RunState
 from tenure.jobs.storage import JobStorage
+from tenure.jobs.submission import refuse_keywords
 from tenure.jobs.values import RunId
 from tenure.jobs.worker.dispatcher import serve
 from tenure.jobs.worker.served import ServedJob
@@ -103,7 +104,8 @@ def job(coordinator: AnyCoordinator, name: str, settings: JobSettings) -> Blocki
             lease is renewed automatically, so this does not limit the duration of a run.
 
     Raises:
-        UsageError: an argument is invalid, or the function is a coroutine function or a generator.
+        UsageError: an argument is invalid, or the function is a coroutine function, is a generator or has the wrong
+            parameters.
 
     >>> import tenure
     >>> with tenure.local() as coordinator:
@@ -211,7 +213,8 @@ def decorator(
         plain = inspect.isfunction(function) and not any(map(_may_await, (function, inspect.unwrap(function))))
         if not blocks and plain:
             raise UsageError(f"job {name!r} was given a plain function", "write it as async def, or use tenure.job")
-        return kind(replace(definition.copy(), function=function))
+        check_parameters(complete := replace(definition.copy(), function=function))
+        return kind(complete)
 
     return decorate
 
@@ -297,6 +300,7 @@ class Job(_JobBase[F_co]):
         at: datetime | None = None,
         delay: Seconds | None = None,
         connection: object = None,
+        **refused: NoReturn,
     ) -> bool:
         """Enqueue a run, to be executed by any process that has started the job.
 
@@ -305,8 +309,8 @@ class Job(_JobBase[F_co]):
         Args:
             id: a string of up to 255 characters, an integer or a ``UUID``. Derive it from your data, so that you can
                 safely submit it again after an error.
-            args: the arguments for the job's function. They can be JSON values, ``UUID``, ``Decimal``, ``date`` or
-                ``datetime``, up to 16 KiB in total.
+            args: the positional arguments for the job's function. They can be JSON values, ``UUID``, ``Decimal``,
+                ``date`` or ``datetime``, up to 16 KiB in total.
             at, delay: do not start the run before this timezone-aware ``datetime``, or before this many seconds have
                 passed. Until then, its state is ``"scheduled"``.
             connection: submit the run in this connection's transaction, so that it is only created if the transaction
@@ -324,6 +328,7 @@ class Job(_JobBase[F_co]):
                 submitted.
             Indeterminate: the run may or may not have been submitted.
         """
+        refuse_keywords(refused)
         return without_loop(self._client.submitter.submit(id, args, at, delay, connection))
 
     def submit_many(
@@ -356,7 +361,7 @@ class Job(_JobBase[F_co]):
         return without_loop(self._client.submitter.submit_many(runs, at, delay, connection))
 
     @typed_run
-    def run(self, id: RunId, *args: object) -> RunState:
+    def run(self, id: RunId, *args: object, **refused: NoReturn) -> RunState:
         """Submit a run, make one attempt in the current thread, and return the run's state afterwards.
 
         Exceptions from the job's function are not raised, so check the returned state. No attempt is made if the run is
@@ -364,6 +369,7 @@ class Job(_JobBase[F_co]):
         or ``item_concurrency``, the function runs on other threads while the current one waits. If an embedded node has
         been draining for 10 seconds, the call waits for the drain to end, and raises Unavailable if the quorum is lost.
         """
+        refuse_keywords(refused)
         return without_loop(self._client.run(id, args))
 
     def start(self) -> None:
@@ -415,8 +421,10 @@ class AsyncJob(_JobBase[F_co]):
         at: datetime | None = None,
         delay: Seconds | None = None,
         connection: object = None,
+        **refused: NoReturn,
     ) -> bool:
         """See ``Job.submit``."""
+        refuse_keywords(refused)
         return await self._client.submitter.submit(id, args, at, delay, connection)
 
     async def submit_many(
@@ -431,8 +439,9 @@ class AsyncJob(_JobBase[F_co]):
         return await self._client.submitter.submit_many(runs, at, delay, connection)
 
     @typed_run
-    async def run(self, id: RunId, *args: object) -> RunState:
+    async def run(self, id: RunId, *args: object, **refused: NoReturn) -> RunState:
         """See ``Job.run``. The function runs in a child task, which is cancelled with this one."""
+        refuse_keywords(refused)
         return await self._client.run(id, args)
 
     def start(self) -> None:

@@ -6,7 +6,7 @@ import asyncio
 import functools
 import inspect
 import threading
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, fields, replace
 from datetime import timedelta, timezone, tzinfo
@@ -392,6 +392,42 @@ def signature_of(function: Callable[..., object]) -> inspect.Signature | None:
         return None
 
 
+def misfit(signature: inspect.Signature | None, count: int) -> str | None:
+    """Return why a function with this signature cannot take ``count`` positional arguments, or None if it may."""
+    try:
+        if signature is not None:
+            signature.bind(*[None] * count)
+    except TypeError as error:
+        return str(error)
+    return None
+
+
+def check_arguments(name: str, signature: inspect.Signature | None, args: Sequence[object], hint: str) -> None:
+    """Raise UsageError if a job's function cannot take the run and ``args``."""
+    if signature is not None and (reason := misfit(signature, 1 + len(args))):
+        raise UsageError(
+            f"the function of job {name!r} has the parameters ({', '.join(signature.parameters)}), "
+            f"so it cannot be called with the run and {len(args)} more: {reason}",
+            hint,
+        )
+
+
+def check_parameters(job: Definition) -> None:
+    """Raise UsageError if a function cannot take the arguments that tenure always passes to it."""
+    calls = [("each=", job.each, ["run", "after"]), ("on_error=", job.on_error, ["run", "exception"])]
+    if job.each is not None:
+        calls.append(("the function", job.function, ["run", "item"]))
+    elif job.plan is not None:
+        calls.append(("the function", job.function, ["due" if job.single_attempt else "run"]))
+    for what, function, passed in calls:
+        if function and (signature := signature_of(function)) and (reason := misfit(signature, len(passed))):
+            raise UsageError(
+                f"{what} of job {job.name!r} has the parameters ({', '.join(signature.parameters)}), "
+                f"but is called with ({', '.join(passed)}): {reason}",
+                "accept these arguments, and give any other parameter a default",
+            )
+
+
 def seconds(value: object, field: str = "the duration") -> float:
     return arguments.duration_ms(value, field, 0, YEARS_MS) / 1000
 
@@ -423,7 +459,8 @@ def _once_per(given: JobSettings) -> OncePer:
             f'a job with each= needs once_per="run" or once_per="item", got {arguments.shown(given.once_per)}',
             'with "run", every run processes each of its items, as for a nightly report to every tenant. With "item", '
             "an item is processed only once across all runs, as for unpaid invoices. A bare customer id would then be "
-            "billed only once, ever, so recurring work needs the period in its item, such as (customer, month)",
+            "skipped until no run has returned it for the job's retention, so recurring work needs the period in its "
+            "item, such as (customer, month)",
         )
     return given.once_per or "run"
 

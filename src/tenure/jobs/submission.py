@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
 from typing import Any, Final
@@ -15,7 +15,7 @@ from tenure.core.errors import CoordinationError, Indeterminate, UsageError
 from tenure.core.runtime.waiters import Awaited
 from tenure.jobs import capacity, states
 from tenure.jobs.codec import NewerFormat, encode
-from tenure.jobs.definition import YEARS_MS, Definition, seconds, signature_of
+from tenure.jobs.definition import YEARS_MS, Definition, check_arguments, seconds, signature_of
 from tenure.jobs.records import Origin, Registration, StoredRun
 from tenure.jobs.storage import ID_MAX_CHARACTERS, JobStorage, key_of
 from tenure.jobs.transactions import outbox
@@ -27,6 +27,12 @@ ARGUMENTS_MAX_BYTES: Final = 16_384
 CONCURRENT_WRITES: Final = 64
 # An asyncio job lets other tasks run whenever it has validated this many entries.
 ENTRIES_PER_TURN: Final = 256
+_POSITIONAL: Final = "after the id, pass one positional argument for each parameter that follows the run"
+
+
+def refuse_keywords(keywords: Mapping[str, object]) -> None:
+    for name in keywords:
+        raise UsageError(f"{name}= is not an option, and a run's arguments cannot be passed by name", _POSITIONAL)
 
 
 def start_time(storage: JobStorage, at: datetime | None, delay: Seconds | None) -> float | None:
@@ -233,24 +239,12 @@ class Submitter:
         job = self._job
         run = new_run(self._storage, job.name, id, args, start)
         run.version, run.origin.loop = job.version, job.each is not None
-        self._check_arguments(args)
+        check_arguments(job.name, self._signature, args, _POSITIONAL)
         return run
 
     def _check_submittable(self) -> None:
         if self._job.single_attempt:
             raise not_submittable(self._job.name)
-
-    def _check_arguments(self, args: Sequence[object]) -> None:
-        if self._signature is None:
-            return
-        try:
-            self._signature.bind(None, *args)
-        except TypeError as error:
-            raise UsageError(
-                f"the function of job {self._job.name!r} has the parameters ({', '.join(self._signature.parameters)}), "
-                f"so it cannot be called with the run and {len(args)} more: {error}",
-                "after the id, pass one positional argument for each parameter that follows the run",
-            ) from None
 
     async def _register(self) -> None:
         job, storage = self._job, self._storage

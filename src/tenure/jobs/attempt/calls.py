@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import inspect
 from collections import deque
+from collections.abc import Sequence
 from typing import Any
 
 from tenure.electors.callables import check_returned
@@ -14,6 +15,7 @@ from tenure.jobs.attempt.claim import ClaimLost, EndAttempt
 from tenure.jobs.attempt.handles import AsyncRun, Run, handle_of
 from tenure.jobs.attempt.invocation import Body, Invocation
 from tenure.jobs.attempt.steps import Steps, apply_resolutions, unreached
+from tenure.jobs.definition import Definition, check_arguments, signature_of
 from tenure.jobs.times import at
 from tenure.jobs.transactions import uncommitted
 from tenure.jobs.values import Item
@@ -78,9 +80,7 @@ async def _call_function(invocation: Invocation) -> EndAttempt | None:
     uncommitted.watch()
     invocation.check()
     try:
-        value = await invocation.job.call(
-            invocation.job.function, handle, *(handle.args if item is None else [item.value])
-        )
+        value = await _call_with(invocation.job, handle, handle.args if item is None else [item.value])
         if inspect.isgenerator(value) or inspect.isasyncgen(value):
             raise invocation.rejection(
                 "the job's function returned a generator, so its body never ran: use a regular function without yield"
@@ -95,6 +95,16 @@ async def _call_function(invocation: Invocation) -> EndAttempt | None:
         if steps.ended is None or not hasattr(error, "exceptions"):
             raise
     return await _outcome(steps)
+
+
+async def _call_with(job: Definition, handle: Run | AsyncRun, args: Sequence[object]) -> object:
+    try:
+        return await job.call(job.function, handle, *args)
+    except TypeError:
+        # The run is retried all the same, because another worker may have the right code during a deployment.
+        hint = "deploy a function that also accepts this run's arguments, or cancel the run and submit a new one"
+        check_arguments(job.name, signature_of(job.function), args, hint)
+        raise
 
 
 async def _outcome(steps: Steps) -> EndAttempt | None:

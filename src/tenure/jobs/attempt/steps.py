@@ -25,7 +25,7 @@ from tenure.jobs.attempt.claim import ClaimLost, EndAttempt
 from tenure.jobs.attempt.invocation import RESERVED_BYTES, Invocation, add_frames
 from tenure.jobs.attempt.placeholder import MissingResult, refuse_if_captured
 from tenure.jobs.codec import encode
-from tenure.jobs.definition import Definition, NeverRan, seconds, signature_of
+from tenure.jobs.definition import Definition, NeverRan, misfit, seconds, signature_of
 from tenure.jobs.errors import NotDone
 from tenure.jobs.records import FOREVER_S, RESULT_MAX_BYTES, Duplicate, Intent, Resolution, Step, StoredRun, describe
 from tenure.jobs.times import ms_of, run_id
@@ -100,13 +100,7 @@ def _takes_key(function: object) -> bool:
     if not callable(function):
         return False
     # A decorator may supply some of the arguments, so the signature of the function that it wraps proves nothing.
-    if hasattr(function, "__signature__") or (signature := signature_of(function)) is None:
-        return True
-    try:
-        signature.bind("key")
-    except TypeError:
-        return False
-    return True
+    return hasattr(function, "__signature__") or misfit(signature_of(function), 1) is None
 
 
 class StepRequest(NamedTuple):
