@@ -275,6 +275,21 @@ def test_later_run_takes_the_items_that_a_cancelled_loop_left(coordinator: tenur
     assert service.effects == Counter([1, -1, 2, -2, 3, -3] + ([1, -1, 2] if once_per == "run" else []))
 
 
+def test_item_cancelled_by_id_is_skipped_and_retry_says_what_to_do(tenure_local: tenure.Coordinator) -> None:
+    calls: list[str] = []
+
+    @tenure.job(tenure_local, "job", each=pages([1]), once_per="item")
+    def job(run: Run, item: int) -> None:
+        calls.append(run.id)
+        raise tenure.NonRetryableError
+
+    job.run("first")
+    tenure_local.jobs.cancel("job", "first:1")
+    assert (job.run("second").state, calls) == ("done", ["first"])
+    with pytest.raises(tenure.UsageError, match=r"it is done, which is final\. To repeat its work"):
+        tenure_local.jobs.retry("job", "second")
+
+
 def test_cancelling_a_dead_workers_loop_keeps_the_doubt_of_its_item(tenure_local: tenure.Coordinator) -> None:
     crash(looping(tenure_local, [1], kill, None, once_per="item"))
     tenure_local.jobs.cancel("job", "a")

@@ -138,7 +138,7 @@ def test_admin_commands_ask_for_confirmation_and_explain_their_effect(
     hostile, results = "<img src=x onerror=alert(1)> a/b#c", list[Any]()
 
     @tenure.job(coordinator, "mail", cron="0 0 1 1 *", max_attempts=1)
-    def mail(run: Any, calls: bool) -> None:
+    def mail(run: Any, calls: bool = False) -> None:
         results.append(run.step("send", lambda key: 1 / 0) if calls else int(run.id))
 
     def confirm(label: str, message: str, confirm_label: str, news: str, near: str = "") -> None:

@@ -526,7 +526,8 @@ class AsyncJobs:
             await OutboxMover(storage).move(name, [id])
             run = await storage.find(name, id)
         if run is None or run.finished:
-            hint = "it was never submitted, or it has finished" if run is None else f"it is {run.state}"
+            again = "which is final. To repeat its work, submit a new id, or have a loop return a new item"
+            hint = "it was never submitted, or it has finished" if run is None else f"it is {run.state}, {again}"
             raise UsageError(f"job {name!r} has no open run {id!r}", hint)
         return run
 
