@@ -39,7 +39,7 @@ def test_whole_loop_waits_for_retry_after_and_a_declined_card_is_tried_again(tmp
         (declined,) = jobs.runs("billing", state="failed")
 
         shop.stripe.declined = set()
-        shop.reader.run(f"tenure jobs resolve billing {declined.id} --not-done --new-key")
+        shop.reader.run(f"tenure jobs resolve billing {declined.id} --not-done --new-key --yes")
         shop.wait_until_billed(shop.customers)
 
 

@@ -388,7 +388,7 @@ class _IndexScanner:
         try:
             if began - self._used_at > SCAN_KEPT_S:
                 self._complete, self._partial, self._cursor = None, {}, None
-            if after in self.page_ends and self._complete is not None:
+            if after is not None and after in self.page_ends and self._complete is not None:
                 self.page_ends.remove(after)
                 self._used_at, current = began, None
             else:
