@@ -19,6 +19,7 @@ from tenure.core.index import Want
 from tenure.core.promises import Promises
 from tenure.core.runtime.steps import without_loop
 from tenure.jobs import Run, slots
+from tenure.jobs.storage import JobStorage
 from tenure.jobs.storage.access import BackendAccess
 from tenure.jobs.worker import dispatcher, ring, taker
 from tenure.jobs.worker.cleaner import Cleaner
@@ -440,16 +441,17 @@ def test_worker_reclaims_own_claim_restored_by_lost_writes(monkeypatch: pytest.M
 def test_reconnecting_worker_lists_running_runs_only_if_old_claims_can_return(
     monkeypatch: pytest.MonkeyPatch, records: Any, expected: int
 ) -> None:
-    checks, counted = list[None](), queue.SimpleQueue[int]()
-    monkeypatch.setattr(Rescuer, "check", lambda _: checks.append(None))
+    checks, counted = list[str](), queue.SimpleQueue[list[str]]()
+    monkeypatch.setattr(Rescuer, "check", lambda _: checks.append("running runs"))
+    monkeypatch.setattr(JobStorage, "doubt_writes", lambda _: checks.append("own writes"))
 
     def reconnect() -> None:
         (worker,) = dispatcher._dispatchers[coordinator._backend].values()
         checks.clear()
         with mock.patch.object(worker, "backend", mock.Mock(promises=Promises("store", records=records))):
             worker._woken("")
-        counted.put(len(checks))
+        counted.put(list(checks))
 
     with tenure.local() as coordinator, one_step(coordinator, "job", str):
         coordinator._backend.loop.post(reconnect)
-        assert counted.get(timeout=60) == expected
+        assert counted.get(timeout=60) == ["own writes", *["running runs"] * expected]

@@ -197,10 +197,12 @@ class JobDispatcher:
 
     def _woken(self, name: str) -> None:
         self._taker.woken(name)
-        if not name and self.backend.promises.records == "may_lose_writes":
-            # The connection was broken, so the store may have failed over and brought back this worker's old claims.
+        if not name:
+            # The connection was broken, so the store may have failed over or been restored.
             self.storage.doubt_writes()
-            self._rescuer.check()
+            if self.backend.promises.records == "may_lose_writes":
+                # That can bring back this worker's old claims. On other backends, ``_keep_up`` learns of the loss.
+                self._rescuer.check()
 
     def _on_message(self, text: str) -> None:
         """Handle a notification. It is empty if notifications may have been missed."""
