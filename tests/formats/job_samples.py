@@ -71,6 +71,7 @@ RUN = r.StoredRun(
         unfinished=2,
         misses=1,
         pauses=1,
+        deaths=2,
         slowed=True,
         cleaned=True,
         oldest_skipped=0.5,

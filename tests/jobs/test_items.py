@@ -12,7 +12,7 @@ import pytest
 
 import tenure
 from tenure.jobs import ItemCounts, Job, Run
-from tenure.jobs.attempt.loop import PAUSE_MAX_S
+from tenure.jobs.attempt.loop import PAUSE_AFTER_DEATHS, PAUSE_MAX_S
 from tenure.jobs.items import RATE_SLACK_S
 from tenure.jobs.states import DEATHS_MAX
 from tenure.recipes import Limit
@@ -123,6 +123,26 @@ def test_retention_of_an_item_counts_from_when_it_was_last_seen(tenure_fake: Fak
     assert charges == [1, 1, 1, 1, 1, 2]
 
 
+@pytest.mark.parametrize("obstacle", ["pause", "failing each"])
+def test_item_does_not_expire_while_scheduled_loops_cannot_meet_it(tenure_fake: FakeCoordinator, obstacle: str) -> None:
+    service, items, broken = Service(), [1, 2], list[bool]()
+
+    def each(run: Run, after: int | None) -> list[int]:
+        assert not broken
+        return [item for item in items if item > (after or 0)]
+
+    options = {"each": each, "once_per": "item", "every": 100, "retention": 300, "backoff": (100, 100)}
+    with JobDriver(looping(tenure_fake, [], service.charge, **options), raise_errors=False) as driver:
+        driver.advance(150)
+        tenure_fake.jobs.pause("job") if obstacle == "pause" else broken.append(True)
+        driver.advance(500)
+        tenure_fake.jobs.resume("job")
+        broken.clear()
+        items.remove(2)
+        driver.advance(250)
+        assert (tenure_fake.jobs.item("job", 2), service.effects) == (None, Counter([1, 2]))
+
+
 @pytest.mark.parametrize("once_per", [None, "customer"])
 def test_error_for_a_missing_once_per_explains_both_values(tenure_local: tenure.Coordinator, once_per: Any) -> None:
     with pytest.raises(tenure.UsageError, match=r'"run".*nightly report.*"item".*retention.*\(customer, month\)'):
@@ -149,6 +169,29 @@ def test_loop_keeps_its_identities_when_once_per_changes(
 
 
 @pytest.mark.shows("L12")
+@pytest.mark.parametrize(("before", "after"), [("run", "item"), ("item", "run")])
+def test_new_once_per_waits_for_the_open_items_of_the_old_one(
+    tenure_fake: FakeCoordinator, before: str, after: str
+) -> None:
+    service, unpaid = Service(knows_keys=True), [1, 2, 3]
+
+    def charge(invoice: int, key: str) -> None:
+        service.charge(invoice, key)
+        unpaid.remove(invoice)
+
+    def time_out(invoice: int, key: str) -> None:
+        service.charge(invoice, key)
+        raise TimeoutError
+
+    options: dict[str, Any] = {"each": lambda run, last: [n for n in unpaid if n > (last or 0)], "backoff": (600, 600)}
+    looping(tenure_fake, [], time_out, once_per=before, **options).run("old")
+    unpaid.append(4)
+    with JobDriver(looping(tenure_fake, [], charge, once_per=after, **options)) as driver:
+        assert "once_per has changed" in (driver.run("new").error or "")
+        driver.advance(700)
+    assert (service.effects, states(tenure_fake)) == (Counter([1, 2, 3, 4]), {})
+
+
 @both_identities
 def test_submit_cannot_reach_the_run_of_an_item(tenure_local: tenure.Coordinator, once_per: str) -> None:
     job = looping(tenure_local, [1], refuse, once_per=once_per, max_attempts=1)
@@ -226,6 +269,22 @@ def test_item_that_kills_its_workers_fails_without_its_loop(tenure_fake: FakeCoo
             deaths += 1
             tenure_fake.clock.advance(0)
     assert (deaths, states(tenure_fake), service.effects) == (DEATHS_MAX, {"a:1": "failed"}, Counter([0, 2, 3]))
+
+
+@pytest.mark.shows("L14")
+def test_loop_backs_off_if_all_of_its_items_kill_their_workers(tenure_fake: FakeCoordinator) -> None:
+    service, deaths = Service(), 0
+    job = looping(tenure_fake, range(40), kill)
+    for _ in range(20):
+        try:
+            job.run("a")
+        except Killed:
+            deaths += 1
+            tenure_fake.clock.advance(0)
+    assert (deaths, states(tenure_fake)["a"]) == (PAUSE_AFTER_DEATHS, "waiting")
+    with JobDriver(looping(tenure_fake, range(40), service.charge)) as driver:
+        driver.advance(3600)
+    assert (service.effects, states(tenure_fake)) == (Counter(range(40)), {})
 
 
 def test_postponed_item_survives_a_death_after_its_loop_was_deleted(tenure_fake: FakeCoordinator) -> None:
@@ -433,19 +492,24 @@ def test_pause_of_the_job_holds_back_retries(tenure_fake: FakeCoordinator) -> No
 
 
 @pytest.mark.shows("L11")
-def test_retry_after_of_one_retry_holds_back_the_others(tenure_fake: FakeCoordinator) -> None:
+@pytest.mark.parametrize("retry_after", [PAUSE_MAX_S, DAY])
+def test_retry_after_of_one_retry_holds_back_the_others_for_at_most_a_minute(
+    tenure_fake: FakeCoordinator, retry_after: float
+) -> None:
     calls: list[int] = []
 
     def charge(item: int, key: str) -> None:
         calls.append(item)
         if len(calls) == 1:
-            raise tenure.NotDone(retry_after=60)
+            raise tenure.NotDone(retry_after=retry_after)
 
     failed_and_retried(tenure_fake, 3)
     with JobDriver(looping(tenure_fake, [], charge)) as driver:
         driver.advance(59)
         assert len(calls) == 1
         driver.advance(2)
+        assert len(set(calls)) == 3
+        driver.advance(retry_after)
     assert (len(calls), states(tenure_fake)) == (4, {})
 
 

@@ -250,6 +250,17 @@ def test_failing_schedule_leaves_room_for_other_jobs(tenure_fake: FakeCoordinato
 
 
 @pytest.mark.usefixtures("tiny_group")
+def test_finished_scheduled_loops_make_room_for_the_next(tenure_fake: FakeCoordinator) -> None:
+    fill_to(tenure_fake, FULL_THRESHOLD - 0.05)
+    done = set[str]()
+    items = pages([f"{number:060}" for number in range(30)], 30)
+    job = tenure.job(tenure_fake, "job", every=100, retention=2400, each=items, once_per="run")
+    with JobDriver(job(lambda run, item: done.add(run.id))) as driver:
+        driver.advance(2000)
+    assert len(done) >= 15
+
+
+@pytest.mark.usefixtures("tiny_group")
 def test_scheduled_loops_do_not_pile_up_behind_one_that_waits_for_space(tenure_fake: FakeCoordinator) -> None:
     fill_to(tenure_fake, FULL_THRESHOLD)
     job = tenure.job(tenure_fake, "job", every=10, each=pages([0]), once_per="run")(lambda run, item: None)

@@ -83,6 +83,14 @@ async def check_room(storage: JobStorage, job: str, size: int) -> None:
         )
 
 
+async def is_nearly_full(storage: JobStorage, job: str) -> bool:
+    """Return whether the job uses more than half of what it may use, given the space that is left."""
+    if not storage.backend.limits_records:
+        return False
+    usage = await _usage(storage)
+    return _exceeds(2 * usage.of(job).share, usage)
+
+
 async def fitted(storage: JobStorage, run: StoredRun, transition: states.Transition) -> states.Transition:
     """Return the transition that ends an attempt, without the details of a failure if there is no room for them."""
     if not storage.backend.limits_records or transition.state not in queues.FAILING:

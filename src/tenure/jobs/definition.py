@@ -183,6 +183,7 @@ class Definition:
         follows_django: ``submit`` takes part in the current Django transaction.
         cleanup_at: the monotonic time at which each step with ``connection=`` next checks for old rows to delete.
         warned_steps: the steps for which this process has already warned that the result cannot be stored.
+        checked_once_per: the ``once_per`` that all unfinished items are known to have.
         attempts_since_sweep: the number of attempts that this process has made since the last cleanup.
         unwritable_since: when writes started failing during shutdown.
         started_at: the monotonic time at which this process started the job. Reset to None once the schedule's cursor
@@ -220,6 +221,7 @@ class Definition:
     cleanup_at: dict[str, float] = field(default_factory=dict)
     abandoned: AbandonedCalls = field(default_factory=AbandonedCalls)
     warned_steps: set[str] = field(default_factory=set)
+    checked_once_per: str | None = None
     attempts_since_sweep: int = 0
     unwritable_since: float | None = None
     started_at: float | None = None

@@ -37,9 +37,6 @@ from tenure.observe.jobs import log_fields
 
 log = logs.Logger(__name__)
 
-# A run that may be killing its workers backs off as if it had failed this many more times: by default for 1 to 2
-# minutes after the second death, and twice as long after each further one.
-DEATH_BACKOFF_STEPS: Final = 6
 # How long such a run waits if this process is already executing another one.
 DANGEROUS_RETRY_S: Final = 5.0
 BLOCKED: Final = (
@@ -175,7 +172,7 @@ def _quarantine_s(job: Definition, run: StoredRun) -> float:
     """Return how long to delay a run that may be killing its workers, or 0 if it may start."""
     if not states.may_kill_worker(run):
         return 0.0
-    delay_s = job.retry.delay(run.work.deaths + DEATH_BACKOFF_STEPS, job.io.random()) if run.work.interrupted else 0.0
+    delay_s = job.retry.delay_after_deaths(run.work.deaths, job.io.random()) if run.work.interrupted else 0.0
     others = (each for key, each in job.io.shared.dangerous.items() if key != key_of(run))
     return delay_s or (DANGEROUS_RETRY_S if any(map(states.may_kill_worker, others)) else 0.0)
 

@@ -20,7 +20,7 @@ from tenure.core.lease import release_all_soon
 from tenure.electors.context import AnyLease
 from tenure.jobs import states
 from tenure.jobs.attempt.claim import LEASE_WAIT_S, Claim, ClaimLost, EndAttempt, Worker
-from tenure.jobs.attempt.loop import Loop, count_miss
+from tenure.jobs.attempt.loop import PAUSE_MAX_S, Loop, count_miss
 from tenure.jobs.attempt.runners import UNWIND_S, Runner
 from tenure.jobs.attempt.supervisor import CallSupervisor, wait_for
 from tenure.jobs.definition import Definition
@@ -348,7 +348,10 @@ class Items:
             return
         if (error := task.exception()) is not None:
             self._stop(error)
-        elif isinstance(ended := task.result(), EndAttempt) and not claim.run.finished:
+            return
+        if self._loop is not None:
+            self._loop.progress.deaths = 0
+        if isinstance(ended := task.result(), EndAttempt) and not claim.run.finished:
             if (due := states.ready_at(claim.run)) is not None:
                 self._retries.next_at = min(self._retries.next_at, due)
             if ended.transition.event not in ("handed_back", "held"):
@@ -383,7 +386,8 @@ class Items:
 
     def _pause(self, until: float, reason: str | None) -> None:
         """Pause the retries, and with a ``reason`` also the loop."""
-        self._retries.pause(until)
+        # Each item also waits for its own ``retry_after``, and the other items may have nothing to do with it.
+        self._retries.pause(min(until, self._storage.now() + PAUSE_MAX_S))
         if (loop := self._loop) is None or loop.exhausted:
             self._stop(None)
         elif reason is not None:
@@ -413,6 +417,7 @@ async def run_items(
             # The previous worker may have died, and its items should continue first.
             await rescue_all(job.io, worker, queues.of_state("running", job.name, "item"))
         if loop is not None:
+            await loop.check_once_per()
             loop.supervisor.runner = own
         outcome = await Items(job, worker, own, resources, loop).run()
     finally:

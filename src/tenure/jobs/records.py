@@ -235,6 +235,7 @@ class LoopProgress(Part):
         unfinished: the number of items whose first attempt did not complete them.
         misses, pauses: the number of consecutive such items, and how often the loop has paused because of them.
         slowed: the loop is waiting to spare an external service or for space, so it still counts as in progress.
+        deaths: how many workers have died in this loop since an item's attempt last ended.
         cleaned: the loop has finished, and the records of its items may have been deleted.
         oldest_skipped: the earliest time at which the retention of an item that the loop skipped had begun.
         rerun_at: when an operator last made the finished loop start again.
@@ -248,6 +249,7 @@ class LoopProgress(Part):
     unfinished: int = 0
     misses: int = 0
     pauses: int = 0
+    deaths: int = 0
     slowed: bool = False
     cleaned: bool = False
     oldest_skipped: float | None = None

@@ -77,6 +77,9 @@ KEY_TTL_FRACTION: Final = 0.9
 # A run that was in progress at this many deaths of workers may be their cause, and it fails after ``DEATHS_MAX``.
 SUSPICIOUS_DEATHS: Final = 2
 DEATHS_MAX: Final = 5
+# Such a run backs off as if it had failed this many more times: by default for 1 to 2 minutes after the second death,
+# and twice as long after each further one.
+DEATH_BACKOFF_STEPS: Final = 6
 FAILURES_KEPT: Final = 10
 FAILURES_MAX_BYTES: Final = 2048
 BRIEF_ERROR_MAX_CHARACTERS: Final = 80
@@ -104,6 +107,9 @@ class RetryPolicy(NamedTuple):
     def delay(self, failures: int, random: float) -> float:
         """Return the backoff in seconds after consecutive failures. ``random`` (0 to 1) reduces it by up to half."""
         return min(self.longest, self.first * 2.0 ** min(failures - 1, 64)) * (1 - random / 2)
+
+    def delay_after_deaths(self, deaths: int, random: float) -> float:
+        return self.delay(deaths + DEATH_BACKOFF_STEPS, random)
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,10 +13,12 @@ from typing import Final
 
 from tenure.core.errors import VersionConflictError
 from tenure.core.index import TAKE_MAX, Indexed
+from tenure.jobs import capacity
 from tenure.jobs.codec import Unreadable, decode
 from tenure.jobs.definition import Definition
-from tenure.jobs.records import HISTORY_LENGTH, Control, Cursor, Resolution, StoredRun, Swept
+from tenure.jobs.records import HISTORY_LENGTH, Control, Cursor, JobHistory, Resolution, StoredRun, Swept
 from tenure.jobs.storage import JobStorage, keys, queues, readable_runs
+from tenure.jobs.times import ms_of
 
 SWEEPS_PER_RETENTION: Final = 24
 SWEEP_MIN_S: Final = 1.0
@@ -66,10 +68,22 @@ async def sweep(job: Definition, storage: JobStorage, swept: Swept) -> bool:
     A record must be expired by both the local and the server's time.
     """
     before = storage.earliest() - job.retention
-    items_before = before - SEEN_RESOLUTION * job.retention
+    items_before = min(before, await _next_scan_at(job, storage) - job.retention) - SEEN_RESOLUTION * job.retention
     if written := await storage.write(job.name, replace(swept, expired_before=max(swept.expired_before, items_before))):
         await _Sweep(job, storage, before, items_before).run()
     return written
+
+
+async def _next_scan_at(job: Definition, storage: JobStorage) -> float:
+    """Return the first scheduled time after the last complete loop. Items do not age beyond that time.
+
+    Otherwise, a long pause or outage would expire the items that the missed loops would have met again.
+    """
+    if job.plan is None or job.each is None:
+        return math.inf
+    history = await storage.read(JobHistory, job.name) or JobHistory()
+    scans = [run.began for run in history.runs if run.state == "done" and run.began is not None]
+    return job.plan.after(ms_of(max(scans))) / 1000 if scans else 0.0
 
 
 class _Sweep:
@@ -172,7 +186,10 @@ class _Sweep:
         # Read the schedule's position first, so that only runs scheduled up to that position are deleted.
         if (cursor := await storage.read(Cursor, name)) is None:
             return
-        excess = await self._size("scheduled") - HISTORY_LENGTH
+        size = await self._size("scheduled")
+        # The items of the older loops must not keep the next one from running.
+        is_in_the_way = self._job.each is not None and await capacity.is_nearly_full(storage, name)
+        excess = max(size - HISTORY_LENGTH, size // 2 if is_in_the_way else 0)
 
         async def delete(entry: Indexed) -> None:
             for run in readable_runs([(entry.key, entry.record)]):

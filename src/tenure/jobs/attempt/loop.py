@@ -22,7 +22,7 @@ from tenure.jobs.attempt.supervisor import CallSupervisor
 from tenure.jobs.codec import size_of
 from tenure.jobs.definition import Definition
 from tenure.jobs.records import Control, LoopProgress, RetryPause, StoredRun, Swept
-from tenure.jobs.storage import ID_MAX_CHARACTERS, key_of, keys
+from tenure.jobs.storage import ID_MAX_CHARACTERS, key_of, keys, queues
 from tenure.jobs.sweep import SEEN_RESOLUTION
 from tenure.jobs.values import Item, as_item, item_text
 
@@ -32,7 +32,14 @@ BATCH_MAX: Final = 128
 BATCH_MAX_BYTES: Final = 8192
 # An estimate of the space that the run of an item needs.
 ITEM_BYTES: Final = 512
-FULL_RETRY_S: Final = 30.0
+# A loop that waits for space or for the items of other loops looks again after this long.
+RECHECK_S: Final = 30.0
+ONCE_PER_CHANGED: Final = (
+    "once_per has changed, and this loop could repeat the unfinished items of earlier loops: it continues when they "
+    "have finished or are cancelled"
+)
+# One item that kills its workers is slowed down by itself. The loop pauses after more deaths than one item can cause.
+PAUSE_AFTER_DEATHS: Final = states.DEATHS_MAX + 1
 # A loop pauses after this many consecutive items have failed, because the external service is probably down. The
 # thresholds get further apart, because the cause may just be a series of bad items followed by good ones.
 PAUSE_AFTER_MISSES: Final = (10, 20, 40, 80, 160)
@@ -111,10 +118,34 @@ class Loop:
         return run.item is not None and run.item.loop == self._run.id
 
     async def before_items(self) -> None:
-        """Clear the loop's count of deaths before items start, so that it is not blamed for what one of them does."""
-        if self._run.work.deaths:
-            self._run.work.deaths = 0
+        """Move the loop's deaths to its progress, so that they can slow it down but cannot fail it."""
+        work, progress = self._run.work, self.progress
+        if work.deaths:
+            work.deaths, progress.deaths = 0, progress.deaths + work.deaths
+            if progress.deaths >= PAUSE_AFTER_DEATHS:
+                delay_s = self._job.retry.delay_after_deaths(progress.deaths, self._storage.random())
+                raise self._slowed(f"{progress.deaths} workers in a row have died during its items", delay_s)
             await self.claim.save(self._storage)
+
+    def _slowed(self, reason: str, delay_s: float) -> EndAttempt:
+        self.progress.slowed = True
+        return EndAttempt(states.postponed(self._run, reason, self._storage.now() + delay_s))
+
+    async def check_once_per(self) -> None:
+        """Wait while items are open under the other ``once_per``, because this loop would not recognize them.
+
+        They are all of one kind, for that very reason, and so one check is enough for each release of the job.
+        """
+        job, once_per = self._job, self.progress.once_per
+        if job.checked_once_per == once_per:
+            return
+        # An item that moves from one queue to another is running in between.
+        for state in ("ready", "running", *queues.FAILING, "running"):
+            queue = queues.of_state(state, job.name, "item")
+            for first in await self._storage.index_page(queue, (queue, 0, ""), 1):
+                if keys.is_once_per_item(first.key) != (once_per == "item"):
+                    raise self._slowed(ONCE_PER_CHANGED, RECHECK_S)
+        job.checked_once_per = once_per
 
     def succeeded(self) -> None:
         self.progress.misses = self.progress.pauses = 0
@@ -153,17 +184,20 @@ class Loop:
             await self._fetch_page()
             return
         batch = self._take_batch(least)
-        try:
-            await capacity.check_room(self._storage, self._job.name, ITEM_BYTES * len(batch))
-        except Unavailable as error:
-            self.progress.slowed = True
-            raise EndAttempt(states.postponed(self._run, error.detail, self._storage.now() + FULL_RETRY_S)) from None
         self.progress.pending += batch
         await self._save()
         if self._reads_first:
             self._unread = batch
         else:
-            self._to_create.extend(map(self._new_item, batch))
+            await self._plan([self._new_item(item) for item in batch])
+
+    async def _plan(self, runs: list[StoredRun]) -> None:
+        try:
+            if runs:
+                await capacity.check_room(self._storage, self._job.name, ITEM_BYTES * len(runs))
+        except Unavailable as error:
+            raise self._slowed(error.detail, RECHECK_S) from None
+        self._to_create += runs
 
     async def _fetch_page(self) -> None:
         if ended := await self.supervisor.call(self._run.work, next_page(self._position(), self._page), "each"):
@@ -232,7 +266,7 @@ class Loop:
             swept = await self._storage.read(Swept, self._job.name)
             if swept is not None and swept.may_have_deleted_items_of(self._run):
                 raise self._rejection(OUTCOMES_EXPIRED)
-        self._to_create.extend(wanted[item] for item in items if item in wanted)
+        await self._plan([wanted[item] for item in items if item in wanted])
 
     async def _needs_run(self, item: Item, run: StoredRun, found: StoredRun | None) -> bool:
         """Return whether the item must be processed, in which case ``run`` is prepared to replace ``found``."""
