@@ -135,7 +135,7 @@ def test_requests_to_a_store_do_not_grow_with_the_jobs(tmp_path: Path, monkeypat
             past(coordinator, timed(f"job-{number}", "job" if number < 2 else "schedule", 3600), 3600, 1)
         calls.clear()
         assert [len(job.recent) for job in job_views(coordinator)] == [20] * 6
-    assert sorted(calls) == ["indexed", "leases", "leases", *["records"] * 6]
+    assert sorted(calls) == ["indexed", "leases", "leases", "read_record", *["records"] * 6]
 
 
 def test_responses_omit_arguments_results_and_passwords(tenure_fake: FakeCoordinator) -> None:

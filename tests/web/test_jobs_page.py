@@ -199,6 +199,11 @@ def test_admin_answers_an_incident_and_dismisses_a_duplicate(
     browser.press("Dismiss")
     browser.press("Dismiss all")
     eventually(lambda: not coordinator.jobs.duplicates(), 30)
+    browser.run("location.hash = '#/store'")
+    browser.sees("#headline", "Declare a restore")
+    browser.screenshot("declare")
+    browser.press("Declare a restore")
+    browser.sees("#confirm-text", "No incident is open")
 
 
 def test_dashboard_turns_red_on_failure_and_gray_on_outage(browser: Browser, tmp_path: Path) -> None:

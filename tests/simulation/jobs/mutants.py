@@ -111,7 +111,7 @@ MUTANTS = {
         patched(JobStorage, "incidents", _no_incidents),
         _serving("tick-all", backend="store", fault="lost writes"),
         SAFETY + "has started",
-        seed=2,
+        seed=8,
     ),
     "an incident holds no step": Mutant(
         patched(incidents, "unanswered_since", lambda _: None),
@@ -193,9 +193,8 @@ MUTANTS = {
     ),
     "a worker keeps the claims that a failover brought back": Mutant(
         patched(rescue, "_is_unchanged", _only_claims_of_others),
-        _serving("charges", backend="store", fault="lost writes"),
+        scripts.failover_brings_back_the_claims_of_a_live_worker,
         LIVENESS + "is not finished",
-        seed=3,
     ),
     "the queue is never polled": Mutant(
         patched(JobDispatcher, "_poll", _never_again),
@@ -238,7 +237,7 @@ MUTANTS = {
         patched(StepTransaction, "_is_same_run", _nothing),
         lambda seed: run(TransactionWorld("store", "lost writes", seed, "fees", [])),
         SAFETY + "not listed",
-        seed=3,
+        seed=8,
     ),
     "the outbox is not read": Mutant(
         patched(OutboxMover, "drain", _nothing),

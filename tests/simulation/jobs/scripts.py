@@ -148,6 +148,19 @@ def failover_loses_a_call(seed: int) -> None:
         stage.check()
 
 
+def failover_brings_back_the_claims_of_a_live_worker(seed: int) -> None:
+    stage = Stage(seed)
+    with contextlib.closing(stage.world):
+        stage.start_worker()
+        stage.submit()
+        stage.wait(BEFORE_STEP_S + 1)
+        stage.store.lose_writes(2.0, 0.0)
+        stage.check()
+        raise_violations(
+            [], [f"{id} is not finished" for id in ("a", "a:0") if stage.state(id) in ("ready", "running")]
+        )
+
+
 def failover_loses_a_whole_loop_over_items(seed: int) -> None:
     stage = Stage(seed, once_per="item")
     with contextlib.closing(stage.world):
@@ -243,6 +256,7 @@ def transaction_outlives_its_workers_lease(seed: int) -> None:
 SCRIPTS = (
     failover_loses_only_a_new_item,
     failover_loses_a_call,
+    failover_brings_back_the_claims_of_a_live_worker,
     failover_loses_a_whole_loop_over_items,
     frozen_worker_recreates_a_deleted_item,
     worker_dies_in_an_item_whose_loop_was_deleted,
