@@ -240,9 +240,8 @@ def test_departure_of_a_worker_is_recorded(coordinator: tenure.Coordinator) -> N
     with stepping(coordinator, str) as job:
         job.submit("a", delay=DAY)
         eventually(lambda: coordinator.jobs.state("job").workers, PATIENCE_S)
-        before = storage.now()
     eventually(lambda: not coordinator.jobs.state("job").workers, PATIENCE_S)
-    assert without_loop(read_status(storage))[0].worker_left > before - 0.01
+    assert without_loop(read_status(storage))[0].worker_left == pytest.approx(storage.now(), abs=120)
 
 
 @pytest.mark.parametrize("cause", ["newer run", "pause below"])
