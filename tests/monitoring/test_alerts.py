@@ -251,7 +251,7 @@ def test_problem_alerts_and_panels_work_on_a_store(tmp_path: Path) -> None:
     from tests.web.support_shop import shop
 
     with shop(f"sqlite:///{tmp_path}/shop.db") as coordinator, ExitStack() as page:
-        tenure.job(coordinator, "lost")(print).submit("a")
+        tenure.job(coordinator, "lost", late_after=0.001)(print).submit("a")
         address = page.enter_context(serving(coordinator)).removeprefix("http://")
         with prometheus(tmp_path, [address], read(PROBLEM_RULES), PAGE) as server:
             expected = {
