@@ -131,8 +131,8 @@ def test_item_does_not_expire_while_scheduled_loops_cannot_meet_it(tenure_fake: 
         assert not broken
         return [item for item in items if item > (after or 0)]
 
-    options = {"each": each, "once_per": "item", "every": 100, "retention": 300, "backoff": (100, 100)}
-    with JobDriver(looping(tenure_fake, [], service.charge, **options), raise_errors=False) as driver:
+    options: dict[str, Any] = {"once_per": "item", "every": 100, "retention": 300, "backoff": (100, 100)}
+    with JobDriver(looping(tenure_fake, [], service.charge, each=each, **options), raise_errors=False) as driver:
         driver.advance(150)
         tenure_fake.jobs.pause("job") if obstacle == "pause" else broken.append(True)
         driver.advance(500)
