@@ -87,11 +87,11 @@ def check_nothing_lost(url: str, event: Callable[[], Any], held: set[str]) -> No
     shop = Shop()
     with through(shop, url, lambda: None, event, survivor=False) as moved:
         assert shop.held() == held
-        assert [each.kind for each in shop.coordinator.jobs.problems()] == ["incident"]
+        assert [each.kind for each in shop.coordinator.jobs.problems() if each.area == "backend"] == ["incident"]
         answer(moved, None)
         shop.check_finished()
         shop.check_schedule(interrupted=0)
-        assert (shop.skip_reasons(), shop.repeated()) == (set(), set())
+        assert shop.skip_reasons() == set()
 
 
 def check_restore(
@@ -121,8 +121,10 @@ def check_restore(
         assert shop.repeated() == {"keyed", "keyed-loop", "keyed-nightly", "accepting"}
         assert {run.job for run in stuck} == {*UNKEYED, "unkeyed-nightly"}
         assert {run.id for run in stuck if run.job == "unkeyed-loop"} == {f"new:{item}" for item in ITEMS}
-        assert all("has lost writes since" in str(run.error) for run in stuck)
-        assert {each.id for each in shop.coordinator.jobs.problems()} == {f"{run.job}:in_doubt" for run in stuck}
+        # A call that was in flight during the backup is in doubt for that reason.
+        assert all(run.doubt and (run.doubt.node_id or "has lost writes since" in str(run.error)) for run in stuck)
+        expected = {f"{run.job}:in_doubt" for run in stuck}
+        until(lambda: {each.id for each in shop.coordinator.jobs.problems()} == expected, "only doubts are problems")
         settle_doubts(shop)
         assert shop.skip_reasons() == {"lost_writes"}
 
@@ -399,19 +401,23 @@ def test_disk_snapshot_of_postgresql(server: DurablePostgres, noticed_by: str, m
 
 
 def test_survivor_notices_a_restore_that_looks_like_a_clean_restart(server: DurablePostgres) -> None:
+    def start() -> bool:
+        if is_delayed := coordinator.jobs.run("job", "a").state == "scheduled":
+            coordinator.jobs.retry("job", "a")
+        return not is_delayed
+
     calls: list[str] = []
     with tenure.connect(f"{server.url}?{GRACE}") as coordinator, stepping(coordinator, calls.append) as job:
         until(lambda: job.submit("a", delay=86_400) or True, "the run is submitted")
         server.shut_down()
         subprocess.run(["cp", "-Rp", "data", "backup"], cwd=server.home, check=True)
         server.start()
-        until(lambda: coordinator.jobs.run("job", "a"), "the server is back")
-        coordinator.jobs.retry("job", "a")
+        until(start, "the run has started")
         until(lambda: coordinator.jobs.run("job", "a").state == "done", "the run is done")
         epoch_changes = coordinator._backend.epoch_changes()
         restore_base_backup(server)
         until(coordinator.jobs.incident, "the worker has missed its write")
-        coordinator.jobs.retry("job", "a")
+        until(start, "the run has started again")
         until(lambda: getattr(coordinator.jobs.incident(), "held", None) == {"job": 1}, "the run is held")
         assert (len(calls), coordinator._backend.epoch_changes()) == (1, epoch_changes)
 

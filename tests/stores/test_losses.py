@@ -139,7 +139,7 @@ def test_commands_explain_the_grace_period(
         run([*command, "--connect", f"{url}?grace=600"], prog="tenure")
     output = capsys.readouterr().out
     assert "may have been lost" not in output
-    assert "until the store's grace period ends" in output
+    assert "the backend is in its grace period" in output
     assert "not granting leases" in output
 
 

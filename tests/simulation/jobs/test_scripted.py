@@ -13,6 +13,7 @@ import tenure
 from tenure.core.backend import Write
 from tenure.jobs.records import StoredRun
 from tenure.jobs.storage import JobStorage
+from tenure.jobs.worker.dispatcher import POLL_S
 from tests.simulation.jobs.backends import SimulatedStore
 from tests.simulation.jobs.clients import answer_truthfully
 from tests.simulation.jobs.processes import Process
@@ -163,6 +164,32 @@ def test_loop_that_the_store_has_lost_starts_no_more_items(monkeypatch: pytest.M
         assert "job/run/job/a" in stage.store.lose_writes(stage.world.timeline.now - 0.5, 0.0)
         stage.wait(30)
         assert len(stage.began) == 4
+
+
+def test_held_run_costs_no_requests_and_continues_right_after_the_answer(monkeypatch: pytest.MonkeyPatch) -> None:
+    stage, takes, take = Stage(0), [], JobStorage.take
+    stage.store.notifies = True
+
+    async def counted(storage: JobStorage, wants: Any) -> Any:
+        takes.append(wants)
+        return await take(storage, wants)
+
+    with contextlib.closing(stage.world):
+        stage.submit()
+        stage.wait(1)
+        stage.store.lose_writes(0.0, 0.0)
+        stage.start_worker()
+        stage.wait(30)
+        monkeypatch.setattr(JobStorage, "take", counted)
+        stage.wait(60)
+        assert (stage.began, stage.calls, stage.state("a:0")) == ([0], [], "ready")
+        # These are the polls of an idle worker.
+        assert len(takes) <= 60 / POLL_S * 1.2
+        finish(stage.operator, answer_truthfully(stage.world, stage.coordinator))
+        stage.wait(1)
+        assert stage.began == [0, 0]
+        stage.wait(10)
+        assert stage.calls == [0]
 
 
 def test_recreated_item_is_in_doubt_although_its_loop_survived(world: World) -> None:

@@ -382,10 +382,10 @@ class JobStorage(BackendAccess):
 
     async def incidents(self) -> Incidents:
         """Return the incidents as of ``refresh_controls``. Raises Unavailable until the backend knows its losses."""
+        if self.shared.doubted_writes:
+            await self._check_writes()
         if (losses := self.backend.known_losses()) is None:
             losses = await self.read_losses()
-        if self.shared.doubted_writes:
-            await self._check_writes(losses)
         return incidents_of(losses, self.shared.incident_log)
 
     @property
@@ -413,19 +413,22 @@ class JobStorage(BackendAccess):
 
     def doubt_writes(self) -> None:
         """Check the latest writes before the next claim, because some restores look like a clean restart."""
-        self.shared.doubted_writes = self.shared.doubted_writes or tuple(self.shared.last_writes.values())
+        self.shared.doubted_writes = tuple(sorted({*self.shared.doubted_writes, *self.shared.last_writes.values()}))
 
-    async def _check_writes(self, losses: tuple[Loss, ...]) -> None:
-        for write in self.shared.doubted_writes:
+    async def _check_writes(self) -> None:
+        for write in (doubted := self.shared.doubted_writes):
             # A missing record proves nothing, because the cleanup may have deleted it.
             if (found := await self._get(write.key)) is not None and found.version < write.revision:
-                await self._report_missing(write, losses)
+                await self._report_missing(write)
                 await self.refresh_controls()
-        self.shared.doubted_writes = ()
+        if self.shared.doubted_writes is doubted:
+            self.shared.doubted_writes = ()
 
-    async def _report_missing(self, write: OwnWrite, losses: tuple[Loss, ...]) -> None:
+    async def _report_missing(self, write: OwnWrite) -> None:
         while True:
-            known = incidents_of(losses, log := await self.read_incident_log())
+            # The read that missed the write may have been this process's first in a new epoch.
+            losses, log = await self.read_losses(), await self.read_incident_log()
+            known = incidents_of(losses, log)
             is_explained = write.at <= max(known.lost_until, known.answered_at)
             if is_explained or await self.write_incident_log(incidents.noticed(log, max(self.now(), write.at))):
                 return
