@@ -133,7 +133,7 @@ def test_commands_explain_the_grace_period(
     monkeypatch.setattr("tenure.cli.main.configure_logging", lambda *_: None)
     with tenure.connect(f"{url}?grace=600") as coordinator:
         assert decided_losses(coordinator) == ()
-        tenure.job(coordinator, "mail")(lambda run: None).submit("a")
+        tenure.job(coordinator, "mail", late_after=0.001)(lambda run: None).submit("a")
     simulate_crash(server, url)
     for command in (["doctor"], ["jobs", "list"]):
         run([*command, "--connect", f"{url}?grace=600"], prog="tenure")
