@@ -134,7 +134,10 @@ def test_item_does_not_expire_while_scheduled_loops_cannot_meet_it(tenure_fake: 
     options: dict[str, Any] = {"once_per": "item", "every": 100, "retention": 300, "backoff": (100, 100)}
     with JobDriver(looping(tenure_fake, [], service.charge, each=each, **options), raise_errors=False) as driver:
         driver.advance(150)
-        tenure_fake.jobs.pause("job") if obstacle == "pause" else broken.append(True)
+        if obstacle == "pause":
+            tenure_fake.jobs.pause("job")
+        else:
+            broken.append(True)
         driver.advance(500)
         tenure_fake.jobs.resume("job")
         broken.clear()

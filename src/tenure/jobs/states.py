@@ -491,6 +491,11 @@ def progressed(run: StoredRun) -> None:
     work.failing_since = work.no_slot_since = None
 
 
+def never_started(run: StoredRun) -> None:
+    """Forget the first claim of a run, because its function was not called."""
+    run.work.attempt, run.execution = 0, Execution(token=run.execution.token)
+
+
 def call_begins(run: StoredRun) -> None:
     """Mark the run as running when a step makes its call, which takes an in-doubt run out of that state."""
     run.state = "running"

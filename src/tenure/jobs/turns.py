@@ -14,7 +14,7 @@ from tenure.jobs.attempt.runners import Runner
 from tenure.jobs.definition import Definition
 from tenure.jobs.executor import Disposition, check_claimable, claim_run, execute, holding, may_claim
 from tenure.jobs.items import run_items, run_loop
-from tenure.jobs.records import Execution, StoredRun
+from tenure.jobs.records import StoredRun
 from tenure.jobs.slots import Slot
 from tenure.jobs.storage import keys, queues, readable_runs
 
@@ -57,10 +57,9 @@ def _may_still_start(claim: Claim) -> bool:
 
 async def _unclaim(claim: Claim) -> None:
     """Return a run that has never started to its place in the queue."""
-    run = claim.run
-    run.work.attempt, run.execution = 0, Execution(token=run.execution.token)
+    states.never_started(claim.run)
     with contextlib.suppress(ClaimLost):
-        await claim.end(states.handed_back(run))
+        await claim.end(states.handed_back(claim.run))
 
 
 async def take_turn(job: Definition, worker: Worker, runner: Runner, kind: queues.RunKind) -> Disposition:
