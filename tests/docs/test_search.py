@@ -38,7 +38,7 @@ PAGES = {
     "autoscaling": "embedded",
     "discovery": "embedded",
     "rollout": "embedded",
-    "upgrade": "deployment",
+    "upgrade": "managed-postgresql",
 }
 FIRST_RESULT = "return document.querySelector('ul.search li a')?.href"
 
