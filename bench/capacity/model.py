@@ -33,14 +33,15 @@ def acquire_and_release(backend: str) -> float:
 def run(steps: int) -> float:
     """The submission, ``take``, the claim, the completion and the steps, and two for the job's history.
 
+    Each step has a lasting key, so its result shares the next write.
     On a store, the submitter also checks that a worker has reacted. Frequent runs share that and the history.
     """
-    return 6 + 2 * steps
+    return 6 + steps
 
 
 def item(steps: int) -> float:
     """The claim, the completion and the steps, and up to one for the progress of the loop."""
-    return 3 + 2 * steps
+    return 3 + steps
 
 
 def namespace(backend: str, workers: int, runs_per_s: float, steps: int = 1, lease_time: float = 10) -> Load:
