@@ -203,10 +203,10 @@ class JobStorage(BackendAccess):
         """Delete a record, unless it has been modified since it was read."""
         return await self._delete(key, revision)
 
-    async def runs(self, prefix: str, problems: UnreadableRecords | None = None) -> AsyncIterator[StoredRun]:
+    async def runs(self, prefix: str) -> AsyncIterator[StoredRun]:
         """Yield the runs in the queues with this prefix. A run that changes meanwhile can be missed or repeated."""
         async for page in self.index_pages(prefix, limit=TAKE_MAX):
-            for run in readable_runs(((each.key, each.record) for each in page), problems):
+            for run in readable_runs((each.key, each.record) for each in page):
                 yield run
 
     async def item_runs(self, job: str, item: str) -> list[StoredRun]:
