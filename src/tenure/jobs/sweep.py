@@ -153,11 +153,6 @@ class _Sweep:
     async def _delete(self, entry: Indexed) -> None:
         await self._storage.discard(entry.key, entry.record.version)
 
-    async def _delete_early(self, entry: Indexed) -> None:
-        for run in readable_runs([(entry.key, entry.record)]):
-            await self._keep_example(run)
-            await self._delete(entry)
-
     async def _shrink(self, entry: Indexed) -> None:
         for run in readable_runs([(entry.key, entry.record)]):
             await self._keep_example(run)
@@ -194,7 +189,8 @@ class _Sweep:
         async def delete(entry: Indexed) -> None:
             for run in readable_runs([(entry.key, entry.record)]):
                 if cursor.has_passed(run.origin) and run.id != cursor.newest:
-                    await self._delete_early(entry)
+                    await self._keep_example(run)
+                    await self._delete(entry)
 
         async def mark(entry: Indexed) -> None:
             for run in readable_runs([(entry.key, entry.record)]):
