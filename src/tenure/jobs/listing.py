@@ -56,7 +56,7 @@ async def open_runs(
         entries, unread = await _read_queues(storage, is_wanted, prefix_of, limit)
     runs = list(readable_runs(((each.key, each.record) for each in entries if is_wanted(each.queue)), problems))
     found: defaultdict[str, OpenRuns] = defaultdict(OpenRuns)
-    for run in sorted(await with_pending_changes(storage, runs), key=lambda run: (run.created, run.id)):
+    for run in sorted(await without_dead_owners(storage, runs), key=lambda run: (run.created, run.id)):
         found[run.job].runs.append(run)
     for queue, count in unread.items():
         _, state, name, _ = queue.split("/", 3)
@@ -111,7 +111,7 @@ async def _fronts(storage: JobStorage, prefix: str, limit: float) -> Mapping[str
         after = last[:3] if len(fronts[last.queue]) < limit else (last.queue, NUMBER_MAX, "")
 
 
-async def with_pending_changes(storage: JobStorage, runs: list[StoredRun]) -> list[StoredRun]:
+async def without_dead_owners(storage: JobStorage, runs: list[StoredRun]) -> list[StoredRun]:
     """Clear the claims of dead workers, in memory only."""
     owners = {(run.owner.name, run.owner.token): run.owner for run in runs if run.owner is not None}
     dead = {(owner.name, owner.token) for owner in await storage.unlisted(owners.values())}
@@ -181,4 +181,4 @@ async def for_display(storage: JobStorage, run: StoredRun) -> StoredRun:
             if (resolution := await storage.resolution(run, step.key, intent.token)) is not None:
                 step.intents = [] if resolution.done else [each for each in step.intents if each != intent]
                 step.done |= resolution.done
-    return (await with_pending_changes(storage, [run]))[0]
+    return (await without_dead_owners(storage, [run]))[0]

@@ -95,7 +95,7 @@ async def _by_key(
         # This finds a whole id however many others start with it, and also ``LOOP:ITEM``.
         if (exact := await storage.find(job, query.prefix)) is not None:
             found[exact.key] = exact
-    shown = await listing.with_pending_changes(storage, [found[key] for key in sorted(found) if key > (after or "")])
+    shown = await listing.without_dead_owners(storage, [found[key] for key in sorted(found) if key > (after or "")])
     runs = [run for run in shown if query.accepts(run)]
     return FoundRuns(runs[:limit], runs[limit - 1].key if len(runs) > limit else None, complete)
 
@@ -122,7 +122,7 @@ async def _by_index(
     read, place = 0, None
     async for page in _pages(storage, stretches, after):
         stored = list(readable_runs((each.key, each.record) for each in page))
-        shown = {run.key: run for run in await listing.with_pending_changes(storage, stored) if query.accepts(run)}
+        shown = {run.key: run for run in await listing.without_dead_owners(storage, stored) if query.accepts(run)}
         for entry in page:
             if read >= SCAN_MAX + limit or (entry.key in shown and len(runs) == limit):
                 return FoundRuns(runs, place)
