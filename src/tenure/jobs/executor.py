@@ -37,7 +37,7 @@ from tenure.observe.jobs import log_fields
 
 log = logs.Logger(__name__)
 
-# How long such a run waits if this process is already executing another one.
+# How long a run that may be killing its workers waits if this process is already executing another one.
 DANGEROUS_RETRY_S: Final = 5.0
 BLOCKED: Final = (
     "this worker's lease was not renewed in time. Unless the backend was unreachable, a call may have blocked the "

@@ -167,7 +167,7 @@ def is_run_lease_of(job: str, name: str) -> bool:
 
 
 def is_job_lease(name: str) -> bool:
-    """Return whether this is the lease of a run or of a worker."""
+    """Return whether this is one of the leases that the job engine holds for its own purposes."""
     return name.startswith("job/")
 
 
