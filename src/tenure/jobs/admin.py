@@ -152,15 +152,12 @@ class AsyncJobs:
         """
         job = "" if name is None else job_name(name)
         if _checked_state(state) in ("done", "cancelled"):
-            runs = await self._finished_runs(job)
+            names = [job] if job else sorted(await self._storage.read_all(Registration))
+            runs = [run for each in names for run in await listing.finished_runs(self._storage, each)]
         else:
             opened = await listing.open_runs(self._storage, job, only=[state] if state else ())
             runs = [run for each in sorted(opened) for run in opened[each].runs]
         return (status.run_state(run) for run in runs if state in (None, run.state))
-
-    async def _finished_runs(self, job: str) -> list[StoredRun]:
-        names = [job] if job else sorted(await self._storage.read_all(Registration))
-        return [run for name in names for run in await listing.finished_runs(self._storage, name)]
 
     async def failures(self, name: str) -> list[RunFailure]:
         """Return the last failed attempt of each run within the job's ``retention``, newest first.

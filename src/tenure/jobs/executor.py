@@ -67,9 +67,7 @@ class Disposition(NamedTuple):
 async def check_claimable(job: Definition, worker: Worker, run: StoredRun) -> Disposition | None:
     """Return the reason why this worker cannot claim the run, or None if it can. A dead owner is removed first."""
     storage, due = job.io, states.ready_at(run)
-    if due is None:
-        return Disposition("taken")
-    if await _end_bypass(job, run):
+    if due is None or await _end_bypass(job, run):
         return Disposition("taken")
     if due > (storage.earliest() if run.state == "scheduled" else storage.now()) or not may_claim(job, run):
         return Disposition("not_now")

@@ -329,11 +329,9 @@ async def read_status(storage: JobStorage, name: str | None = None, limit: float
     # A worker that leaves writes the histories before it deletes its record, so read them in the opposite order.
     workers, deaths = await _read_workers(storage)
     jobs = {key: JobStatus(about) for key, about in (await _read_each(storage, Registration, name, problems)).items()}
-    controls, cursors, histories = (
-        await _read_each(storage, Control, name, problems),
-        await _read_each(storage, Cursor, name, problems),
-        await _read_each(storage, JobHistory, name, problems),
-    )
+    controls = await _read_each(storage, Control, name, problems)
+    cursors = await _read_each(storage, Cursor, name, problems)
+    histories = await _read_each(storage, JobHistory, name, problems)
     only = "" if name is None else name_slot(name)
     opened = await listing.open_runs(storage, only, limit=limit, problems=problems)
     duplicates = await storage.duplicates(only)

@@ -323,12 +323,8 @@ class Steps:
 
         Returns if the step turns out to be done or is safe to retry, and raises EndAttempt otherwise.
         """
-        invocation, run, now, first = (
-            self.invocation,
-            self.invocation.run,
-            self.invocation.storage.now(),
-            step.intents[0],
-        )
+        invocation, run = self.invocation, self.invocation.run
+        now, first = invocation.storage.now(), step.intents[0]
         if states.key_is_valid(first.sent, min(options.key_ttl, step.key_ttl), now):
             return
         why = f"step {options.name!r} may or may not have happened"
