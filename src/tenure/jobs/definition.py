@@ -282,6 +282,7 @@ class Definition:
             stopping=threading.Event(),
             abandoned=AbandonedCalls(self.abandoned.limit),
             warned_steps=set(),
+            checked_once_per=None,
             cleanup_at={},
             unwritable_since=None,
             started_at=None,
