@@ -135,6 +135,7 @@ def failover_loses_only_a_new_item(seed: int) -> None:
     with contextlib.closing(stage.world), around_first_item(lambda: asyncio.sleep(0.2), lose):
         stage.start_worker()
         stage.submit()
+        stage.wait(BEFORE_STEP_S)
         stage.check()
 
 
