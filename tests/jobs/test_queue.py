@@ -19,6 +19,7 @@ from tenure.core.index import Want
 from tenure.core.promises import Promises
 from tenure.core.runtime.steps import without_loop
 from tenure.jobs import Run, slots
+from tenure.jobs.decorators import definition_of
 from tenure.jobs.storage import JobStorage
 from tenure.jobs.storage.access import BackendAccess
 from tenure.jobs.worker import dispatcher, ring, taker
@@ -168,10 +169,16 @@ def test_cost_of_a_run_does_not_grow_with_the_backlog(
             if int(id) >= runs:
                 may_end.wait(60)
 
-        with workers(targets(), 2, lambda each: [one_step(each, name, call, concurrency=concurrency)]) as client:
+        jobs: list[Any] = []
+
+        def define(coordinator: tenure.Coordinator) -> list[Any]:
+            jobs.append(one_step(coordinator, name, call, concurrency=concurrency))
+            return jobs[-1:]
+
+        with workers(targets(), 2, define) as client:
             until_waiting(waiting, f"{name}/run", 2)
             client.jobs.pause(name)
-            until_waiting(waiting, f"{name}/run", 0)
+            eventually(lambda: all(definition_of(job).io.control(name).paused for job in jobs), 60, "all have paused")
             add_idle_runs(client, name, range(backlog // 10))
             one_step(client, name, call).submit_many([(str(number),) for number in range(backlog)])
             sent, rows, notifications = len(counts.sent), counts.rows, counts.notifications

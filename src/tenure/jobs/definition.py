@@ -324,8 +324,12 @@ class Definition:
             paused=control.paused,
             scheduled=scheduled,
             only_retries=is_held,
-            incident=self.storage.has_incident,
+            incident=self.has_incident,
         )
+
+    @property
+    def has_incident(self) -> bool:
+        return self.storage.has_incident(for_schedule=self.single_attempt)
 
     @property
     def starts_only_retries(self) -> bool:

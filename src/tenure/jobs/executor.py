@@ -93,7 +93,7 @@ async def _end_bypass(job: Definition, run: StoredRun) -> bool:
 
 def may_claim(job: Definition, run: StoredRun) -> bool:
     """Return whether this worker's job version, pauses and incidents allow claiming the run when it is due."""
-    if run.work.held and job.io.has_incident:
+    if run.work.held and job.has_incident:
         return False
     return run.version <= job.version and not job.io.control(job.name).blocks_run(
         job.version, run.origin.bypassed_pause
@@ -186,7 +186,7 @@ async def execute(
     job.attempts_since_sweep += 1
     try:
         # The store may have lost writes between the read and the claim.
-        known = await storage.incidents()
+        known = await storage.incidents(for_schedule=job.single_attempt)
         claim.exposure = incidents.exposure(run, known, storage.control(job.name).scanned_at, job.retention)
         supervisor = CallSupervisor(claim, runner)
         if (ended := await _call(supervisor, loop_body)) is None:

@@ -13,6 +13,8 @@ nothing was lost    is called           is called                             is
 restored            is called           has a call with an unknown outcome    fails, or its time is skipped
 a copy              is cancelled
 ==================  ==================  ====================================  =============================
+
+On a store such as Redis, every restart opens an incident, so schedules do not wait there. See ``for_schedules``.
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ from dataclasses import replace
 from typing import Final, Literal, NamedTuple
 
 from tenure.core.backend import Loss
+from tenure.core.promises import Promises, may_lose_writes_unnoticed
 from tenure.jobs.records import IncidentLog, LostPeriod, StoredRun
 
 Answer = Literal["nothing_lost", "restored", "copy"]
@@ -60,6 +63,17 @@ def incidents_of(losses: Sequence[Loss], log: IncidentLog) -> Incidents:
         events.append(_with_version(log.noticed, log))
     opened = replace(_merged(events), ended=math.inf, copy=any(each.copy for each in events)) if events else None
     return Incidents(opened, tuple(_with_version(each, log) for each in log.periods), log.answered_at)
+
+
+def for_schedules(incidents: Incidents, promises: Promises) -> Incidents:
+    """Return the incidents as a schedule's function must see them.
+
+    Where losing writes is routine, it assumes that they were lost, and continues with its next time.
+    """
+    found = incidents.open
+    if found is None or found.copy or not may_lose_writes_unnoticed(promises):
+        return incidents
+    return incidents._replace(open=None, answered=(*incidents.answered, replace(found, ended=found.until)))
 
 
 def _with_version(period: LostPeriod, log: IncidentLog) -> LostPeriod:

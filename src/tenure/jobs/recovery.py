@@ -42,7 +42,7 @@ class Incident:
         until: when the latest event happened.
         copy: the data was moved to another database, as by a dump or ``pg_upgrade``, so all affected runs are held.
         held: by job, the number of runs that workers have held so far, counted up to 1,000 in each queue.
-        held_schedules: the names of the ``tenure.scheduled`` functions, none of which runs until the answer.
+        held_schedules: the names of the ``tenure.scheduled`` functions that do not run until the answer.
     """
 
     id: int
@@ -54,7 +54,7 @@ class Incident:
 
 
 async def read_incident(storage: JobStorage) -> Incident | None:
-    if (found := (await storage.read_incidents()).open) is None:
+    if (found := (known := await storage.read_incidents()).open) is None:
         return None
     held: dict[str, int] = {}
     for queue in await storage.queue_sizes(f"{queues.OPEN}ready/"):
@@ -64,7 +64,8 @@ async def read_incident(storage: JobStorage) -> Incident | None:
                 break
         if count:
             held[job] = held.get(job, 0) + min(count, HELD_COUNTED_MAX)
-    registered = (await storage.read_all(Registration)).values()
+    holds_schedules = incidents.for_schedules(known, storage.backend.promises).open is not None
+    registered = (await storage.read_all(Registration)).values() if holds_schedules else ()
     schedules = sorted(about.name for about in registered if about.kind == "schedule")
     since = moment(found.since) if found.since else None
     return Incident(found.first_version, since, moment(found.until), found.copy, held, schedules)

@@ -14,6 +14,7 @@ from tenure.core.errors import Unavailable
 from tenure.core.values import LeaseInfo, moment
 from tenure.jobs import listing, states
 from tenure.jobs.codec import S, Unreadable
+from tenure.jobs.incidents import for_schedules
 from tenure.jobs.records import (
     HISTORY_LENGTH,
     Control,
@@ -362,8 +363,9 @@ async def _add_incident(storage: JobStorage, jobs: Iterable[JobStatus]) -> None:
     """An incident is a problem of the store, so the work that it holds must not also count as late."""
     with contextlib.suppress(Unavailable):
         found = await storage.read_incidents()
+        holds_schedules = for_schedules(found, storage.backend.promises).open is not None
         for job in jobs:
-            holds = job.about.kind == "schedule" or any(run.work.held for run in job.open)
+            holds = (holds_schedules and job.about.kind == "schedule") or any(run.work.held for run in job.open)
             job.held_until = math.inf if found.open and holds else found.answered_at
 
 

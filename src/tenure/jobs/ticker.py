@@ -193,7 +193,7 @@ async def tick(job: Definition, worker: Worker, runner: Runner, waiting_since_ms
 
 
 def _is_paused(job: Definition) -> bool:
-    return job.io.control(job.name).blocks_run(job.version) or (job.single_attempt and job.io.has_incident)
+    return job.io.control(job.name).blocks_run(job.version) or (job.single_attempt and job.has_incident)
 
 
 async def _next(job: Definition, waiting_since_ms: int) -> tuple[Cursor, StoredRun | None]:
@@ -211,7 +211,7 @@ async def _decide(job: Definition, waiting_since_ms: int) -> tuple[Cursor, Decis
     storage, plan = job.io, job.plan
     assert plan is not None
     found = await storage.read(Cursor, job.name)
-    incidents = await storage.incidents()
+    incidents = await storage.incidents(for_schedule=job.single_attempt)
     control, lost_ms = storage.control(job.name), ms_of(incidents.lost_until)
     cursor = found or _new_cursor(job, lost_ms)
     await _rewind_if_lost(job, cursor, lost_ms)
@@ -283,7 +283,7 @@ async def _finish_previous(
     if previous.finished:
         # The previous run's worker may have died before adding it to the history.
         job.io.note_for_history(previous)
-    elif (previous.work.held and job.io.has_incident) or (may_claim(job, previous) and states.is_slowed_down(previous)):
+    elif (previous.work.held and job.has_incident) or (may_claim(job, previous) and states.is_slowed_down(previous)):
         return Disposition("not_now")
     elif may_claim(job, previous) and previous.state in ("ready", "running"):
         outcome = await attempt(job, worker, runner, previous, resources)

@@ -129,7 +129,7 @@ MUTANTS = {
         SAFETY + "twice",
     ),
     "an answer releases no run": Mutant(
-        patched(JobStorage, "has_incident", True),
+        patched(JobStorage, "has_incident", lambda storage, for_schedule: True),
         scripts.failover_loses_a_call,
         SAFETY + "not happened",
     ),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import math
 from collections import defaultdict, deque
-from collections.abc import AsyncIterator, Callable, Collection
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
@@ -380,19 +380,22 @@ class JobStorage(BackendAccess):
 
     # Methods that track the events in which the store may have lost writes. See ``incidents.py``.
 
-    async def incidents(self) -> Incidents:
+    async def incidents(self, *, for_schedule: bool = False) -> Incidents:
         """Return the incidents as of ``refresh_controls``. Raises Unavailable until the backend knows its losses."""
         if self.shared.doubted_writes:
             await self._check_writes()
         if (losses := self.backend.known_losses()) is None:
             losses = await self.read_losses()
-        return incidents_of(losses, self.shared.incident_log)
+        return self._incidents_of(losses, for_schedule)
 
-    @property
-    def has_incident(self) -> bool:
-        """Whether an incident is open, or may be, as far as this process knows without a request."""
+    def _incidents_of(self, losses: Sequence[Loss], for_schedule: bool) -> Incidents:
+        found = incidents_of(losses, self.shared.incident_log)
+        return incidents.for_schedules(found, self.backend.promises) if for_schedule else found
+
+    def has_incident(self, *, for_schedule: bool = False) -> bool:
+        """Return whether an incident is open, or may be, as far as this process knows without a request."""
         losses = self.backend.known_losses()
-        return losses is None or incidents_of(losses, self.shared.incident_log).open is not None
+        return losses is None or self._incidents_of(losses, for_schedule).open is not None
 
     async def read_incidents(self) -> Incidents:
         """Like ``incidents``, but without using what this process has cached."""

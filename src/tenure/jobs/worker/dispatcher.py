@@ -266,7 +266,7 @@ class JobDispatcher:
 
     def _update_jobs(self, registered: Sequence[ServedJob]) -> None:
         for served in list(self._served):
-            served.follow(self.storage.control(served.job.name), self.storage.has_incident)
+            served.follow(self.storage.control(served.job.name), served.job.has_incident)
             if served in registered or served.stopping:
                 served.reconsider()
         if registered:
