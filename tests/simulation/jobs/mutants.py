@@ -38,7 +38,7 @@ async def _never_again(*_: object) -> float:
     return math.inf
 
 
-async def _no_incidents(*_: object) -> incidents.Incidents:
+async def _no_incidents(*_: object, for_schedule: bool = False) -> incidents.Incidents:
     return incidents.Incidents()
 
 
