@@ -22,6 +22,7 @@ def test_thousand_workers_cost_at_most_fifteen_times_as_much_as_a_hundred() -> N
 
 
 @pytest.mark.campaign
+@pytest.mark.timeout(900)
 @pytest.mark.parametrize("backend", model.BACKENDS)
 def test_requests_on_real_servers_match_the_formulas(backend: str) -> None:
     measured, _ = costs.measure(backend, print)
