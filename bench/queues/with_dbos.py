@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
-from dbos import DBOS, DBOSClient
+import sqlalchemy
+from dbos import DBOS, DBOSClient, EnqueueOptions
 
 from bench.queues.setting import Client, Setting
 
 VERSION = "1"
+TASK: EnqueueOptions = {"workflow_name": "task", "queue_name": "tasks"}
 # With a concurrency limit, DBOS starts at most that many runs per poll, so its default of a second would cap its rate.
 LIMITED_POLL_S = 0.005
 
@@ -35,12 +37,19 @@ def client(setting: Setting) -> Iterator[Client]:
     DBOS.launch()
     DBOS.destroy()
     dbos = DBOSClient(system_database_url=setting.url)
+    engine = sqlalchemy.create_engine(sqlalchemy.make_url(setting.url).set(drivername="postgresql+psycopg"))
+
+    def submit_many(numbers: Sequence[int]) -> None:
+        # DBOS has no call for a batch, but its submits can share one transaction.
+        with engine.begin() as connection:
+            for number in numbers:
+                dbos.enqueue_in_transaction(connection, TASK, number)
+
     try:
         with setting.finds_nothing("SELECT 1 FROM dbos.workflow_status WHERE status <> 'SUCCESS'") as is_drained:
-            yield Client(
-                lambda number: dbos.enqueue({"workflow_name": "task", "queue_name": "tasks"}, number), None, is_drained
-            )
+            yield Client(lambda number: dbos.enqueue(TASK, number), submit_many, is_drained)
     finally:
+        engine.dispose()
         dbos.destroy()
 
 
