@@ -201,8 +201,6 @@ class ScheduledRun:
             failure yet.
         node_id, token: the worker and fencing token of the last attempt.
         error: why the run failed. This is kept for the job's ten most recent failures.
-        items_split: for a finished loop, the number of items that their first attempt did not complete.
-        items_open: how many of its items are still unfinished, including failed and in-doubt ones.
         item_counts: for a loop, the outcomes of its items.
     """
 
@@ -213,8 +211,6 @@ class ScheduledRun:
     node_id: str
     token: int
     error: str | None = None
-    items_split: int = 0
-    items_open: int = 0
     item_counts: ItemCounts | None = None
 
 
@@ -596,10 +592,10 @@ def _open_scheduled_runs(job: JobStatus) -> Iterable[ScheduledRun]:
 
 
 def _finished_scheduled_runs(job: JobStatus) -> Iterable[ScheduledRun]:
-    open_items = Counter(run.item.loop for run in job.open if run.item is not None)
     for each in job.history.runs:
         if each.due_ms is not None:
             outcome: State | Literal["completed", "sent"] = "completed" if each.state == "done" else each.state
             times = (moment(each.due_ms / 1000), moment(each.began or each.ended), moment(each.ended))
-            items = (each.items_split, open_items[each.id], job.item_counts.get(each.id))
-            yield ScheduledRun(*times, outcome, each.node_id or "", each.token, each.error, *items)
+            yield ScheduledRun(
+                *times, outcome, each.node_id or "", each.token, each.error, job.item_counts.get(each.id)
+            )
