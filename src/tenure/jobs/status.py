@@ -310,6 +310,11 @@ class JobStatus:
         return self.control.requested_ms > self.cursor.followed_ms
 
     @property
+    def has_request(self) -> bool:
+        """Whether an extra run, or the run of a skipped time, is waiting to be created."""
+        return self.requested or bool(self.cursor.to_make_up(self.control))
+
+    @property
     def next_ms(self) -> int | None:
         return None if self.control.paused or self.about.times is None else self.cursor.next_ms
 
@@ -564,7 +569,7 @@ def job_state(job: JobStatus) -> JobState:
         None if job.next_ms is None else moment(job.next_ms / 1000),
         job.control.paused,
         job.control.below,
-        job.requested or bool(job.cursor.to_make_up(job.control)),
+        job.has_request,
         about.version,
         tuple(sorted(scheduled, key=lambda run: (run.began, run.due), reverse=True)[:HISTORY_LENGTH]),
         tuple(run_state(run, job.item_counts.get(run.id)) for run in job.open),

@@ -73,7 +73,7 @@ def _row(job: JobView) -> dict[str, Any]:
         "status": job.label,
         "paused": status.control.paused,
         "below": status.control.below,
-        "requested": status.requested or bool(status.cursor.to_make_up(status.control)),
+        "requested": status.has_request,
         "once_per": about.once_per,
         "next_run": None if status.next_ms is None else status.next_ms / 1000,
         "next_due": job.next_due,
