@@ -132,8 +132,8 @@ def test_cleanup_that_a_rerun_overtakes_repeats_nothing(
     reopened = stored(fake, id)
     machine.reopen(reopened, JobStorage(fake).now())
     # The operator has passed all checks before the cleanup began.
-    write = lambda: without_loop(JobStorage(fake).save(reopened))  # noqa: E731
-    before_write(monkeypatch, lambda key, value: key.startswith("job/run/"), write)
+    save = JobStorage(fake).save
+    before_write(monkeypatch, lambda key, value: key.startswith("job/run/"), lambda: without_loop(save(reopened)))
     sweep_now(job)
     assert len(stored_keys(fake, "job/item/")) == 2
     expected = ("done", [(1,), (3,), (2,)]) if once_per == "run" else ("failed", [(1,), (3,)])

@@ -170,9 +170,9 @@ def test_function_that_could_never_be_called_is_refused(
 
 
 def test_schedule_must_take_its_time(tenure_local: FakeCoordinator) -> None:
-    function: Any = lambda: None  # noqa: E731
+    decorator: Any = tenure.scheduled(tenure_local, "job", every=60)
     with pytest.raises(tenure.UsageError, match=r"with \(due\)"):
-        tenure.scheduled(tenure_local, "job", every=60)(function)
+        decorator(lambda: None)
 
 
 def test_queued_run_that_does_not_fit_says_so_and_waits_for_other_code(tenure_fake: FakeCoordinator) -> None:
