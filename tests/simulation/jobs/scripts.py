@@ -139,24 +139,24 @@ def failover_loses_only_a_new_item(seed: int) -> None:
         stage.check()
 
 
+def _fail_over_after_the_first_call(stage: Stage) -> None:
+    stage.start_worker()
+    stage.submit()
+    stage.wait(BEFORE_STEP_S + 1)
+    stage.store.lose_writes(2.0, 0.0)
+    stage.check()
+
+
 def failover_loses_a_call(seed: int) -> None:
     stage = Stage(seed, items=5)
     with contextlib.closing(stage.world):
-        stage.start_worker()
-        stage.submit()
-        stage.wait(BEFORE_STEP_S + 1)
-        stage.store.lose_writes(2.0, 0.0)
-        stage.check()
+        _fail_over_after_the_first_call(stage)
 
 
 def failover_brings_back_the_claims_of_a_live_worker(seed: int) -> None:
     stage = Stage(seed)
     with contextlib.closing(stage.world):
-        stage.start_worker()
-        stage.submit()
-        stage.wait(BEFORE_STEP_S + 1)
-        stage.store.lose_writes(2.0, 0.0)
-        stage.check()
+        _fail_over_after_the_first_call(stage)
         raise_violations(
             [], [f"{id} is not finished" for id in ("a", "a:0") if stage.state(id) in ("ready", "running")]
         )
