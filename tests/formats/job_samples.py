@@ -84,7 +84,7 @@ RUN = replace(RUN, wake_at=ITEM.wake_at, seen=ITEM.seen, work=replace(ITEM.work,
 SUMMARY = r.Summary("night", "failed", 10.5, 2.5, 1000, "host:1", 7, 4, "ValueError: why", 2, 1)
 SAMPLES: list[Stored] = [
     RUN,
-    r.Resolution(True, "operator", 8.5, {"id": 1}, result_missing=True, new_key=True, run="job/run/billing/night"),
+    r.Resolution(True, "operator", {"id": 1}, result_missing=True, new_key=True, run="job/run/billing/night"),
     r.Duplicate("billing", "night:4", "mail", "k2", INTENT, 11.5),
     r.Registration(
         "billing",

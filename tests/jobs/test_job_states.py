@@ -29,7 +29,7 @@ EVENTS: dict[Event, Callable[[StoredRun], Transition]] = {
     "handed_back": states.handed_back,
     "held": states.held,
     "abandoned": states.abandoned,
-    "resolved": lambda run: states.resolved(run, [Resolution(True, "operator", NOW)]) or pytest.fail("must resume"),
+    "resolved": lambda run: states.resolved(run, [Resolution(True, "operator")]) or pytest.fail("must resume"),
     "retried": states.retried,
     "released": lambda run: states.released(),
     "worker_lost": lambda run: states.worker_lost(run, NOW),

@@ -244,10 +244,10 @@ class AsyncJobs:
                 f"run {id!r} of {name!r} is {run.state}, not in doubt", "only in-doubt runs can be resolved"
             )
         _check_same_call(run, call, step, token, done=done)
-        requested = Resolution(done, "operator", storage.latest(), stored, new_key=new_key)
+        requested = Resolution(done, "operator", stored, new_key=new_key)
         effective = await storage.resolve(run, call.key, call.token, requested)
         await storage.wake_if_resolved(run.key)
-        if replace(effective, at=requested.at, by="operator") != requested:
+        if replace(effective, by="operator") != requested:
             answer = "done" if effective.done else "not done"
             raise VersionConflictError(
                 f"run {id!r} has already been resolved as {answer}, by the {effective.by}",

@@ -346,7 +346,6 @@ class Resolution(Stored):
 
     done: bool
     by: Literal["worker", "operator", "lookup"]
-    at: float
     result: Any = None
     result_missing: bool = False
     new_key: bool = False

@@ -346,7 +346,7 @@ class Steps:
         elif now < noticed + options.repeat_after:
             raise EndAttempt(states.postponed(run, f"{why}: waiting for repeat_after", noticed + options.repeat_after))
         else:
-            await apply_resolutions(invocation, Resolution(False, "lookup", now))
+            await apply_resolutions(invocation, Resolution(False, "lookup"))
         if step.done:
             await invocation.save()
 
@@ -379,7 +379,7 @@ class Steps:
             invocation.expire_if_overdue()
             invocation.check()
         except ClaimLost:
-            await call.report(Resolution(False, "worker", storage.now()))
+            await call.report(Resolution(False, "worker"))
             raise
         not_done: tuple[type[Exception], ...] = (NotDone, NeverRan, *options.retry_on)
         try:
@@ -387,7 +387,7 @@ class Steps:
         except not_done as error:
             step.intents.pop()
             invocation.refusal = error
-            await call.record(Resolution(False, "worker", storage.now()))
+            await call.record(Resolution(False, "worker"))
             raise
         except (Exception, SystemExit):
             await call.record(None)
@@ -453,15 +453,15 @@ class Steps:
         await transaction.delete_old_rows()
 
     def _done(self, name: str, value: object) -> Resolution:
-        job, now = self.invocation.job, self.invocation.storage.now()
+        job = self.invocation.job
         try:
-            return Resolution(True, "worker", now, pack(value, "the result", RESULT_MAX_BYTES))
+            return Resolution(True, "worker", pack(value, "the result", RESULT_MAX_BYTES))
         except UsageError as error:
             self._unstored[name] = value
             if name not in job.warned_steps:
                 job.warned_steps.add(name)
                 log.warning("job.result_not_stored name=%s step=%s error=%s", job.name, name, error, extra=log_fields())
-            return Resolution(True, "worker", now, result_missing=True)
+            return Resolution(True, "worker", result_missing=True)
 
     async def _fetch_again(self, step: Step, options: _StepOptions) -> object:
         """Repeat a completed call to get a result that could not be stored, or return a ``MissingResult``.

@@ -128,7 +128,7 @@ class StepTransaction:
         # Do not retry ``do`` here after a deadlock, because a rollback does not undo changes to Python objects.
         found = json.loads(await self._commit(do))
         await submit_stored(self._storage, found.get("submitted", []))
-        return Resolution(True, "worker", self._storage.now(), found.get("result"), "result" not in found)
+        return Resolution(True, "worker", found.get("result"), "result" not in found)
 
     async def _commit(self, do: Callable[[], Awaitable[Resolution]]) -> str:
         """Run the step's transaction, and return the JSON stored in the step's row."""
