@@ -8,7 +8,7 @@ import math
 from collections.abc import Callable, Coroutine, Iterator
 from dataclasses import replace
 from datetime import datetime
-from typing import Any, Concatenate, Final, ParamSpec, TypeVar, get_args
+from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 
 from tenure.core import arguments
 from tenure.core.arguments import Seconds
@@ -139,7 +139,7 @@ class AsyncJobs:
             limit: the most runs to return, from 1 to 1,000.
             after: the ``next`` of the previous page, which must have had the same filters.
         """
-        query = search.RunQuery(prefix, _checked_state(state), None if loop is None else id_text(loop))
+        query = search.RunQuery(prefix, state, None if loop is None else id_text(loop))
         found = await search.find(self._storage, name, query, limit, after)
         return RunPage(tuple(map(status.run_state, found.runs)), found.next, found.complete)
 
@@ -151,7 +151,7 @@ class AsyncJobs:
                 are still stored.
         """
         job = "" if name is None else job_name(name)
-        if _checked_state(state) in ("done", "cancelled"):
+        if search.checked_state(state) in ("done", "cancelled"):
             names = [job] if job else sorted(await self._storage.read_all(Registration))
             runs = [run for each in names for run in await listing.finished_runs(self._storage, each)]
         else:
@@ -527,12 +527,6 @@ class AsyncJobs:
             hint = "it was never submitted, or it has finished" if run is None else f"it is {run.state}, {again}"
             raise UsageError(f"job {name!r} has no open run {id!r}", hint)
         return run
-
-
-def _checked_state(state: State | None) -> State | None:
-    if state is not None and state not in get_args(State):
-        raise UsageError(f"state must be one of {', '.join(get_args(State))}, got {state!r}")
-    return state
 
 
 def _check_outcome(done: bool, result: object, new_key: bool) -> None:

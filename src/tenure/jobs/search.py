@@ -10,7 +10,7 @@ import json
 import re
 from collections.abc import AsyncIterator, Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, get_args
 
 from tenure.core.errors import UsageError
 from tenure.core.index import TAKE_MAX, Indexed
@@ -57,8 +57,15 @@ class _Stretch(NamedTuple):
     until: int | None = None
 
 
+def checked_state(state: State | None) -> State | None:
+    if state is not None and state not in get_args(State):
+        raise UsageError(f"state must be one of {', '.join(get_args(State))}, got {state!r}")
+    return state
+
+
 async def find(storage: JobStorage, name: str | None, query: RunQuery, limit: int, after: str | None) -> FoundRuns:
     """See ``Jobs.find``. Raises UsageError for invalid arguments."""
+    checked_state(query.state)
     if type(limit) is not int or not 1 <= limit <= PAGE_SIZE_MAX:
         raise UsageError(f"limit must be an integer from 1 to {PAGE_SIZE_MAX}, got {limit!r}")
     if not isinstance(query.prefix, str):

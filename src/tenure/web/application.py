@@ -10,7 +10,7 @@ import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from importlib.resources import files
-from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypeVar, get_args
+from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypeVar
 
 from tenure._coordinator import AsyncCoordinator, Coordinator
 from tenure.core import arguments
@@ -23,7 +23,7 @@ from tenure.health.metrics import problem_gauges
 from tenure.jobs import search
 from tenure.jobs.codec import Unreadable
 from tenure.jobs.listing import open_runs, read_record
-from tenure.jobs.records import State, error_text
+from tenure.jobs.records import error_text
 from tenure.jobs.status import count_items
 from tenure.jobs.storage import keys, name_slot
 from tenure.web import commands, confidential, elections, incident
@@ -309,8 +309,6 @@ class _Application:
             self._snapshots.storage,
         )
         state: Any = params.get("state")
-        if state not in (None, *get_args(State)):
-            raise HTTPException(400, f"state must be one of {', '.join(get_args(State))}")
         name, item = params.get("name"), search.typed_item(params.get("prefix", ""))
         query = search.RunQuery(item, state, params.get("loop"))
         found = await search.find(storage, name, query, search.PAGE_SIZE, params.get("after"))
