@@ -135,6 +135,8 @@ def test_bad_request_explains_expected_input(url: str) -> None:
     bad = httpx.get(f"{url}/api/name", params={"name": "no name"}, auth=VIEWER)
     assert bad.status_code == 400
     assert "no name" in bad.json()["error"]
+    bad = httpx.get(f"{url}/api/runs", params={"state": "lost"}, auth=VIEWER)
+    assert (bad.status_code, "in_doubt" in bad.json()["error"]) == (400, True)
     for after in ("²", "9" * 5000):
         assert httpx.get(f"{url}/api/events", params={"after": after}, auth=VIEWER).status_code == 400
 

@@ -203,7 +203,7 @@ def _describe_job(found: JobStatus) -> str:
     paused = "paused" if job.paused else f"paused below version {job.below}" if job.below else "enabled"
     lines = [f"{job.name} is {paused}"]
     if job.requested:
-        lines.append("an extra run was requested, and has not started yet")
+        lines.append("a run was requested, and has not started yet")
     if job.times:
         lines.append(f"schedule: {job.times}; next run: {moment(job.next_run)}")
     if job.workers:
