@@ -14,8 +14,9 @@ import tenure
 from tenure.core.runtime.steps import without_loop
 from tenure.jobs import NonRetryableError, Run, search, sweep
 from tenure.jobs.storage import JobStorage
-from tenure.testing import FakeCoordinator
+from tenure.testing import FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import QUICK, pages, stored, sweep_now
+from tests.jobs.test_lost_writes import Backup
 from tests.jobs.test_sweep import EXPIRED, RETENTION, both_identities
 from tests.jobs.test_sweep import fake as fake
 from tests.stores.support_servers import Postgres
@@ -31,6 +32,10 @@ def ids(coordinator: tenure.Coordinator, name: str | None = "job", **filters: An
         found += [run.id for run in page.runs]
         if (after := page.next) is None:
             return found
+
+
+def remark_on(fake: FakeCoordinator, item: str) -> str:
+    return str(without_loop(search.remark_on_item(JobStorage(fake), "job", item, None)))
 
 
 def declined(run: Run, item: Any) -> None:
@@ -163,6 +168,33 @@ def test_missing_item_is_explained(fake: FakeCoordinator, once_per: Any) -> None
         "no run has started item 1 within the job's retention",
         "run mon was never started, or it has expired with its items",
     )
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("typed", ["7", '["may","7"]', '["may"]'])
+def test_item_of_the_wrong_shape_gets_an_example(fake: FakeCoordinator, typed: str) -> None:
+    tenure.job(fake, "job", each=pages([("may", 7)]), once_per="item")(declined).run("mon")
+    assert remark_on(fake, typed) == f'the items of run mon look like ["may",7], but you asked for {typed}'
+    assert "never saw" in remark_on(fake, '["may",8]')
+
+
+@pytest.mark.quick
+def test_missing_item_is_not_blamed_on_each_after_lost_writes(fake: FakeCoordinator) -> None:
+    tenure.job(fake, "job", each=pages([1]), once_per="item")(declined).run("mon")
+    Backup(fake).restore()
+    assert "the store may have lost it" in remark_on(fake, "2")
+
+
+@pytest.mark.quick
+def test_remark_on_a_missing_item_mentions_skipped_times(fake: FakeCoordinator) -> None:
+    with JobDriver(tenure.job(fake, "job", every=10, each=pages([1]), once_per="item")(declined)) as driver:
+        driver.advance(10)
+        assert "skipped time" not in remark_on(fake, "2")
+        fake.jobs.pause("job")
+        driver.advance(10)
+        fake.jobs.resume("job")
+        driver.advance(10)
+    assert "Or it belongs to a skipped time" in remark_on(fake, "2")
 
 
 COPY = """

@@ -213,12 +213,24 @@ async def why_no_item(storage: JobStorage, job: str, item: str, id: str) -> str:
         return f"run {id} has no outcome for item {item}, and the Raft group has kept no details of that run"
     if loop.loop is None:
         return f"run {id} has not processed any items"
+    if any(period.ended >= loop.created for period in (await storage.read_incidents()).periods):
+        return f"run {id} has no outcome for item {item}, but the store may have lost it. Check your own records"
+    if loop.loop.after is not None and _shape(example := item_text(loop.loop.after)) != _shape(item):
+        return f"the items of run {id} look like {example}, but you asked for {item}"
     cause = "it was cancelled first" if loop.state == "cancelled" else "each= did not return it"
     return f"run {id} never saw item {item}, because {cause}. If each= returns it now, a rerun of {id} processes it"
 
 
+def _shape(text: str) -> object:
+    """Return the types in the ``item_text`` of a tuple, or None for any other item."""
+    with contextlib.suppress(ValueError, RecursionError):
+        return [type(each) for each in json.loads(text)] if text.startswith("[") else None
+    return None
+
+
 async def remark_on_item(storage: JobStorage, job: str, item: str, id: str | None) -> str | None:
     """Return why the loop with this id, or else the job's latest loop, has no run for an item. None if it has one."""
+    skipped = ""
     if id is None:
         newest = await listing.read_item(storage, job, item, None)
         about = await storage.read(Registration, job)
@@ -226,7 +238,11 @@ async def remark_on_item(storage: JobStorage, job: str, item: str, id: str | Non
             return None
         if (id := await _latest_loop(storage, job)) is None:
             return None if newest else f"no run has started item {item} within the job's retention"
-    return None if await listing.read_item(storage, job, item, id) else await why_no_item(storage, job, item, id)
+        if (await storage.read(Cursor, job) or Cursor()).skipped:
+            skipped = f". Or it belongs to a skipped time, which 'tenure jobs show {job}' lists"
+    if await listing.read_item(storage, job, item, id):
+        return None
+    return await why_no_item(storage, job, item, id) + skipped
 
 
 async def _latest_loop(storage: JobStorage, job: str) -> str | None:
