@@ -129,9 +129,9 @@ def test_declared_incident_keeps_its_version_when_the_log_is_written_again() -> 
     assert incidents_of([], after("nothing_lost", log=noticed, now=600.0)).periods == incidents_of([], declared).periods
 
 
-def test_repeating_an_answer_declares_no_second_incident() -> None:
-    once = after("restored", LOSS)
-    assert incidents_of([LOSS], after("restored", LOSS, log=once, now=900.0)) == incidents_of([LOSS], once)
+def test_repeating_an_answer_declares_an_incident_that_lasts_until_now() -> None:
+    twice = after("restored", LOSS, log=after("restored", LOSS), now=900.0)
+    assert [each.ended for each in incidents_of([LOSS], twice).answered] == [300.0, 900.0]
 
 
 def test_log_stays_bounded_and_forgets_no_period() -> None:

@@ -101,9 +101,6 @@ def answered(log: IncidentLog, losses: Sequence[Loss], answer: Answer, since: fl
     """Close the open incident. If there is none, the answer declares one that includes everything written so far."""
     found = incidents_of(losses, log)
     periods = list(found.answered)
-    # A restore also undoes every answer since its backup, so an answer that is still here is only being repeated.
-    if found.open is None and answer == "restored" and any(each.since == since for each in periods):
-        return replace(log, periods=periods)
     if answer != "nothing_lost":
         event = found.open if found.open is not None and answer == "restored" else LostPeriod(since, now)
         ended = max(now, event.until)
