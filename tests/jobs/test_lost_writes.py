@@ -243,6 +243,22 @@ def test_items_without_an_outcome_are_in_doubt_until_one_full_scan(tenure_fake: 
     assert (states(tenure_fake), service.effects) == ({"first:1": "in_doubt"}, {1: 1, 2: 1})
 
 
+def test_loop_with_arguments_is_not_a_full_scan(tenure_fake: FakeCoordinator) -> None:
+    service = Service()
+
+    @tenure.job(tenure_fake, "job", each=lambda run, after: [] if after else run.args, once_per="item")
+    def job(run: Run, tenant: str) -> None:
+        run.step("charge", lambda key: service.charge(tenant, key))
+
+    backup = Backup(tenure_fake)
+    job.run("lost", "us")
+    backup.restore()
+    for id, tenant in (("first", "eu"), ("second", "us")):
+        job.run(id, tenant)
+        tenure_fake.clock.advance(1)
+    assert (states(tenure_fake), service.effects) == ({"first:eu": "in_doubt", "second:us": "in_doubt"}, {"us": 1})
+
+
 def test_only_delayed_runs_that_were_due_before_the_answer_are_in_doubt(tenure_fake: FakeCoordinator) -> None:
     job = stepping(tenure_fake, str)
     for id, delay in (("before", DAY), ("weeks later", 30 * DAY), ("started early", 30 * DAY)):

@@ -170,7 +170,8 @@ class Loop:
         def change(control: Control) -> None:
             control.scanned_at = storage.latest()
 
-        if self.progress.once_per == "item" and await storage.knows_losses():
+        # Arguments may select only some of the items, such as those of one tenant.
+        if self.progress.once_per == "item" and not self._run.args and await storage.knows_losses():
             began = self._run.execution.began or 0.0
             if incidents.is_first_scan(await storage.incidents(), storage.control(name).scanned_at, began):
                 await storage.change_control(name, change)
