@@ -18,7 +18,7 @@ import pytest
 import tenure
 from tenure.cli import main
 from tenure.core.runtime.steps import without_loop
-from tenure.jobs.records import Duplicate, Intent
+from tenure.jobs.records import Duplicate, Intent, Registration
 from tenure.jobs.storage import JobStorage
 from tests.jobs.support_jobs import Service, pages
 from tests.jobs.support_schedules import NEVER
@@ -171,6 +171,15 @@ def test_command_that_repeats_a_loop_asks_first(
         assert not has_work()
         assert "Continue? [y/N]" in jobs(line, 0, url)
         assert has_work()
+
+
+def test_submitting_a_run_of_a_scheduled_job_asks_first(tmp_path: Path, jobs: Command) -> None:
+    url = f"sqlite:///{tmp_path}/report.db"
+    with tenure.connect(url) as coordinator:
+        without_loop(JobStorage(coordinator).register(Registration("report", "job", "every 60 s", 60_000)))
+    assert re.search("repeats the side effects.*pass --yes", jobs("submit report old", 2, url))
+    assert "old was submitted" in jobs("submit report old --yes", 0, url)
+    assert "already exists" in jobs("submit report old", 0, url)
 
 
 def test_run_does_not_ask_for_a_loop_that_runs_once_per_item(tmp_path: Path, jobs: Command) -> None:

@@ -113,18 +113,27 @@ def _report_request(coordinator: Coordinator, args: argparse.Namespace, text: st
     return 0
 
 
-def run_now(coordinator: Coordinator, args: argparse.Namespace) -> int:
-    name, due = args.job, None if args.due is None else aware_time(args.due, "--due")
-    about = _registration(coordinator, name)
-    if due is None and about is not None and about.times is not None and about.once_per != "item":
+def _confirm_extra_run(args: argparse.Namespace, about: Registration) -> None:
+    name = about.name
+    if about.times is not None and about.once_per != "item":
         advice = [_rerun_advice(name)] * (about.once_per == "run")
         advice += ["'retry' finishes a failed run"] * (about.kind == "job")
-        advice += ["--due TIME makes up a skipped time"] * (about.owner is None)
+        advice += [f"'tenure jobs run {name} --due TIME' makes up a skipped time"] * (about.owner is None)
         confirm(
             args,
             f"an extra run of {name!r} repeats the side effects of its earlier runs",
             ", and ".join(advice) or "wait for its next scheduled time",
         )
+    elif about.once_per == "run":
+        effect = f"a new run of {name!r} processes every item, including those that earlier runs have processed"
+        confirm(args, effect, _rerun_advice(name))
+
+
+def run_now(coordinator: Coordinator, args: argparse.Namespace) -> int:
+    name, due = args.job, None if args.due is None else aware_time(args.due, "--due")
+    about = _registration(coordinator, name)
+    if due is None and about is not None and about.times is not None:
+        _confirm_extra_run(args, about)
     coordinator.jobs.run_now(name, due)
     which = "a run" if due is None else f"the run {run_id(ms_of(due.timestamp()))}"
     return _report_request(coordinator, args, f"{which} of {name} was requested", bypasses_pause=due is None)
@@ -140,9 +149,8 @@ def submit(coordinator: Coordinator, args: argparse.Namespace) -> int:
     at = None if args.at is None else aware_time(args.at, "--at")
     delay = None if args.delay is None else _delay_s(args.delay)
     about = _registration(coordinator, args.job)
-    if about and about.once_per == "run" and not without_loop(JobStorage(coordinator).peek(run_key(args.job, args.id))):
-        effect = f"a new run of {args.job!r} processes every item, including those that earlier runs have processed"
-        confirm(args, effect, _rerun_advice(args.job))
+    if about and about.kind == "job" and not without_loop(JobStorage(coordinator).peek(run_key(args.job, args.id))):
+        _confirm_extra_run(args, about)
     created = coordinator.jobs.submit(args.job, args.id, *values, at=at, delay=delay)
     run = coordinator.jobs.run(args.job, args.id)
     if args.json:
