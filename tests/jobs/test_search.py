@@ -114,6 +114,17 @@ def test_items_are_found_by_loop_and_prefix(fake: FakeCoordinator, once_per: Any
 
 
 @pytest.mark.quick
+def test_overlong_id_or_prefix_is_refused(tenure_fake: FakeCoordinator) -> None:
+    jobs, part = tenure_fake.jobs, "a" * 255
+    tenure.job(tenure_fake, "job", each=pages([part]), once_per="run")(lambda run, item: None).run(part)
+    longest = f"{part}:{part}"
+    assert jobs.run("job", longest).state == "done"
+    with pytest.raises(tenure.UsageError, match="has 512 characters"):
+        jobs.run("job", longest + ":")
+    with pytest.raises(tenure.UsageError, match="has 512 characters"):
+        jobs.find("job", prefix=longest + ":")
+
+
 def test_tuple_item_is_found_by_its_start(fake: FakeCoordinator) -> None:
     tenure.job(fake, "job", each=pages([("05", 17), ("06", 17)]), once_per="item")(declined).run("a")
     assert ids(fake, prefix='["06",17]') == ['a:["06",17]']

@@ -120,7 +120,13 @@ def key_of(run: StoredRun) -> str:
 
 
 def item_keys(job: str, id: str) -> Iterator[str]:
-    """Yield the keys that the run of an item can have if its id is ``LOOP:ITEM``. Both parts may contain colons."""
+    """Yield the keys that the run of an item can have if its id is ``LOOP:ITEM``. Both parts may contain colons.
+
+    Raises UsageError if no id can be this long, because each key costs a request.
+    """
+    if len(id) > (longest := 2 * ID_MAX_CHARACTERS + 1):
+        hint = f"the id of a run has at most {ID_MAX_CHARACTERS}, and that of an item {longest}"
+        raise UsageError(f"the id or prefix has {len(id)} characters", hint)
     for colon in reversed(range(1, len(id))):
         if id[colon] == ":":
             prefix = item_prefix(job, id[colon + 1 :])
