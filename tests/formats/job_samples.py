@@ -74,10 +74,12 @@ RUN = r.StoredRun(
         deaths=2,
         slowed=True,
         cleaned=True,
-        oldest_skipped=0.5,
         rerun_at=11.25,
+        counted_through=3,
     ),
     trimmed=True,
+    outcomes_since=0.5,
+    revived=True,
 )
 # A real run never has all of these fields at once.
 RUN = replace(RUN, wake_at=ITEM.wake_at, seen=ITEM.seen, work=replace(ITEM.work, held=True), item=ITEM.item)
@@ -102,7 +104,7 @@ SAMPLES: list[Stored] = [
         "item",
     ),
     r.Control([r.Pause(100, 200), r.Pause(900)], 2, 3000, ["night"], [100], 4.5),
-    r.Cursor(1000, 2000, 3000, "night", [r.Skip(100, 200, "paused")]),
+    r.Cursor(1000, 2000, 3000, "night", [r.Skip(100, 200, "paused", 0.5)]),
     r.JobHistory([SUMMARY], r.Streak(2, FAILURE, r.Failure(10.5, "again"), over=True), 11.5),
     r.Swept(12.5, 2.5),
     r.RetryPause(12.5, 10, 1),

@@ -13,12 +13,12 @@ from tenure.core.runtime.steps import without_loop
 from tenure.jobs import ItemCounts, Job, NonRetryableError, Run, sweep
 from tenure.jobs import states as machine
 from tenure.jobs.decorators import definition_of
-from tenure.jobs.records import HISTORY_LENGTH
+from tenure.jobs.records import HISTORY_LENGTH, LoopProgress
 from tenure.jobs.storage import JobStorage
 from tenure.jobs.times import ms_of, run_id
 from tenure.testing import FakeCoordinator, JobDriver, every_crash
-from tests.jobs.support_jobs import QUICK, Service, before_write, pages, stored, stored_keys, sweep_now
-from tests.jobs.support_schedules import periodic
+from tests.jobs.support_jobs import QUICK, Service, before_write, only, pages, stored, stored_keys, sweep_now
+from tests.jobs.support_schedules import PERIOD, Timeline, periodic
 from tests.jobs.test_sweep import EXPIRED, RETENTION, both_identities
 from tests.jobs.test_sweep import fake as fake
 from tests.support.losses import declare_restore
@@ -72,6 +72,35 @@ def test_rerun_of_a_scheduled_loop_survives_every_crash(once_per: str) -> None:
             (last,) = fake.jobs.state("job").runs
             assert (last.due, last.outcome, last.item_counts) == (first.due, "completed", ItemCounts(done=3))
             assert bank.effects == {(1,): 1, (2,): 1, (3,): 1}
+
+
+@both_identities
+@pytest.mark.parametrize("is_counted", [False, True])
+def test_rerun_continues_the_items_that_were_cancelled_with_the_loop(
+    fake: FakeCoordinator, once_per: Any, is_counted: bool
+) -> None:
+    bank, cancels = Service(), [True]
+
+    def bill(run: Run, customer: int) -> None:
+        run.step("charge", lambda key: bank.charge(customer, key))
+        if customer == 2:
+            raise NonRetryableError
+        if customer == 3 and cancels:
+            cancels.clear()
+            if is_counted:
+                # With item_concurrency, the loop's cursor can pass an item that is still running.
+                (loop := stored(fake, "night")).loop = LoopProgress(once_per, after=3, items=3, unfinished=1)
+                without_loop(JobStorage(fake).save(loop))
+            fake.jobs.cancel("job", "night")
+        run.step("mail", lambda key: bank.charge(-customer, key))
+
+    job = tenure.job(fake, "job", each=pages([1, 2, 3, 4]), once_per=once_per)(bill)
+    assert job.run("night").state == "cancelled"
+    fake.jobs.cancel("job", "night:2")
+    fake.clock.advance(5)
+    fake.jobs.rerun("job", "night")
+    assert job.run("night").item_counts == ItemCounts(done=3, cancelled=1)
+    assert bank.effects == dict.fromkeys([1, -1, 2, 3, -3, 4, -4], 1)
 
 
 def test_rerun_refuses_what_is_not_a_finished_loop(fake: FakeCoordinator) -> None:
@@ -202,6 +231,124 @@ def test_skipped_time_is_made_up_once_under_its_own_id(fake: FakeCoordinator, ki
         sweep_now(job)
         assert fake.jobs.run("job", run_id(ms_of(times[0].timestamp()))).state == "done", "it counts as a recent run"
     assert len(ran) == len(set(ran)) == 3 + HISTORY_LENGTH + 2
+
+
+@pytest.mark.parametrize(("catch_up", "ran"), [("latest", [1, 3]), ("all", [1, 2, 3])])
+def test_time_is_made_up_before_those_that_are_due(tenure_fake: FakeCoordinator, catch_up: str, ran: list[int]) -> None:
+    times = Timeline(tenure_fake, HOUR)
+    with JobDriver(times.periodic(catch_up=catch_up)) as driver:
+        (due,) = skip_hours(driver, 1)
+    tenure_fake.jobs.run_now("job", due)
+    tenure_fake.clock.advance(2 * HOUR)
+    with JobDriver(times.periodic(catch_up=catch_up)) as driver:
+        driver.advance(0)
+    assert times.ran == ran
+
+
+def test_making_up_a_time_of_an_earlier_schedule_invents_no_other(tenure_fake: FakeCoordinator) -> None:
+    ran: list[datetime] = []
+    jobs = Timeline(tenure_fake, HOUR).fake.jobs
+    with JobDriver(periodic(tenure_fake, "job", ran.append, cron="0 * * * *")) as driver:
+        times = skip_hours(driver, 2)
+    with JobDriver(periodic(tenure_fake, "job", ran.append, cron="30 * * * *")) as driver:
+        driver.advance(0)
+        with pytest.raises(tenure.UsageError, match="schedule has changed"):
+            jobs.run_now("job", times[0] + timedelta(minutes=30))
+        for _ in times:
+            jobs.run_now("job", jobs.state("job").skipped[0].first)
+            driver.advance(0)
+    assert (ran, list(jobs.state("job").skipped)) == (times, [])
+
+
+class Nights:
+    """A loop whose months have five nights, with a retention of seven. It fails or is paused in nights 13 and 14.
+
+    Night 12 is therefore the last to meet "month 2", which night 14 would have met too.
+    """
+
+    def __init__(self, fake: FakeCoordinator, missed_by: str) -> None:
+        self.times, self.bank, self.jobs, self.missed_by = Timeline(fake), Service(), fake.jobs, missed_by
+        self.broken = {13, 14} if missed_by == "failure" else set()
+        self.job = tenure.job(fake, "job", every=PERIOD, each=self.each, once_per="item", retention=7 * PERIOD)(
+            lambda run, item: run.step("charge", lambda key: self.bank.charge(item, key))
+        )
+
+    def each(self, run: Run, after: object) -> list[str]:
+        if (night := self.times.number(run.due)) in self.broken:
+            raise NonRetryableError("bad query")
+        return [] if after else [f"month {night // 5:.0f}", f"night {night:.0f}"]
+
+    def work_until(self, driver: JobDriver, night: int) -> None:
+        driver.advance(12 * PERIOD)
+        if self.missed_by == "pause":
+            self.jobs.pause("job")
+        driver.advance(2 * PERIOD)
+        self.jobs.resume("job")
+        driver.advance((night - 14) * PERIOD)
+        self.broken.clear()
+        assert self.jobs.item("job", "night 1") is None, "the cleanup is deleting items"
+
+    def revive(self) -> None:
+        if self.missed_by == "pause":
+            self.jobs.run_now("job", self.jobs.state("job").skipped[0].last)
+        else:
+            self.jobs.retry("job", list(self.jobs.runs("job", state="failed"))[-1].id)
+
+
+both_ways_to_miss = pytest.mark.parametrize("missed_by", ["pause", "failure"])
+
+
+@both_ways_to_miss
+def test_recent_loop_is_revived_while_older_items_expire(tenure_fake: FakeCoordinator, missed_by: str) -> None:
+    nights = Nights(tenure_fake, missed_by)
+    with JobDriver(nights.job, raise_errors=False) as driver:
+        nights.work_until(driver, 18)
+        nights.revive()
+        driver.advance(1)
+    assert (nights.bank.effects["night 14"], nights.bank.effects["month 2"]) == (1, 1)
+
+
+@both_ways_to_miss
+def test_loop_is_not_revived_once_the_items_of_its_predecessor_expire(
+    tenure_fake: FakeCoordinator, missed_by: str
+) -> None:
+    nights = Nights(tenure_fake, missed_by)
+    with JobDriver(nights.job, raise_errors=False) as driver:
+        nights.work_until(driver, 20)
+    with pytest.raises(tenure.UsageError, match="retention of its items has passed"):
+        nights.revive()
+
+
+@both_ways_to_miss
+def test_revived_loop_stops_if_the_items_expire_before_it_runs(tenure_fake: FakeCoordinator, missed_by: str) -> None:
+    nights = Nights(tenure_fake, missed_by)
+    with JobDriver(nights.job, raise_errors=False) as driver:
+        nights.work_until(driver, 18)
+    nights.revive()
+    sweep_now(billing(tenure_fake, [], Service(), "item", retention=PERIOD))
+    with JobDriver(nights.job, raise_errors=False) as driver:
+        driver.advance(1)
+    assert "retention of the loop's items has passed" in str(list(nights.jobs.runs("job"))[-1].error)
+    assert nights.bank.effects["month 2"] == 1
+
+
+def test_loop_that_was_only_waiting_continues_after_the_retention(tenure_fake: FakeCoordinator) -> None:
+    errors, bank = [OSError("no route")], Service()
+
+    def each(run: Run, after: int | None) -> list[int]:
+        if errors:
+            raise errors.pop()
+        return [] if after else [1]
+
+    job = tenure.job(tenure_fake, "job", each=each, once_per="item", retention=RETENTION)(
+        lambda run, item: run.step("charge", lambda key: bank.charge(item, key))
+    )
+    job.run("night")
+    tenure_fake.clock.advance(EXPIRED)
+    sweep_now(job)
+    assert only(tenure_fake).state == "waiting"
+    tenure_fake.jobs.retry("job", "night")
+    assert (job.run("night").state, bank.effects) == ("done", {1: 1})
 
 
 def test_time_is_not_made_up_unless_it_is_known_to_be_skipped(fake: FakeCoordinator) -> None:

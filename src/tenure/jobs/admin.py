@@ -264,13 +264,14 @@ class AsyncJobs:
             version: reassign the run to this version of the job, for example after a rollback.
 
         Raises:
-            UsageError: the run does not exist or has finished.
+            UsageError: the run does not exist or has finished, or is a failed loop whose items may have expired.
             Unavailable: a worker is executing the run. Nothing was changed.
         """
         storage, id, wanted = self._storage, id_text(id), None if version is None else version_of(version)
         for pause_s in OWNER_WAIT_S:
             run = await self._open_run(name, id)
             if run.owner is None or await self._was_abandoned(run):
+                await reruns.check_retry(storage, run)
                 if run.item or run.loop:
                     await self._end_retry_pause(name)
                 with contextlib.suppress(VersionConflictError):
@@ -309,7 +310,7 @@ class AsyncJobs:
         A call that has not returned after half a second is abandoned, as it would be after a ``timeout``, so it may
         overlap with the job's next run. The cancelled run still shows any step whose outcome is unknown. Cancelling a
         loop also cancels the items that it is executing, but not those that are waiting for a retry or an operator.
-        With ``once_per="item"``, a later loop continues the cancelled items.
+        A ``rerun`` continues the cancelled items, and with ``once_per="item"``, so does a later loop.
 
         Raises:
             UsageError: the run does not exist or has already finished.
@@ -439,7 +440,8 @@ class AsyncJobs:
                 it would have had, and is only created once. It waits while the job is paused.
 
         Raises:
-            UsageError: the job is not registered or has no schedule, or ``due`` is not known to have been skipped.
+            UsageError: the job is not registered or has no schedule, or ``due`` is not known to have been skipped,
+                or the items that its loop would have skipped may have expired.
         """
         if (about := await self._registration(name)).times is None:
             raise UsageError(f"job {name!r} has no schedule", "submit a run with an id instead")

@@ -417,6 +417,7 @@ async def run_items(
             # The previous worker may have died, and its items should continue first.
             await rescue_all(job.io, worker, queues.of_state("running", job.name, "item"))
         if loop is not None:
+            await loop.note_outcomes()
             await loop.check_once_per()
             loop.supervisor.runner = own
         outcome = await Items(job, worker, own, resources, loop).run()

@@ -6,6 +6,7 @@ for the key layout and ``states.py`` for the state machine of a run.
 
 from __future__ import annotations
 
+import contextlib
 import re
 import traceback
 from dataclasses import dataclass, field
@@ -237,8 +238,8 @@ class LoopProgress(Part):
         slowed: the loop is waiting to spare an external service or for space, so it still counts as in progress.
         deaths: how many workers have died in this loop since an item's attempt last ended.
         cleaned: the loop has finished, and the records of its items may have been deleted.
-        oldest_skipped: the earliest time at which the retention of an item that the loop skipped had begun.
         rerun_at: when an operator last made the finished loop start again.
+        counted_through: the furthest that ``after`` had got before that.
     """
 
     once_per: OncePer
@@ -252,8 +253,14 @@ class LoopProgress(Part):
     deaths: int = 0
     slowed: bool = False
     cleaned: bool = False
-    oldest_skipped: float | None = None
     rerun_at: float | None = None
+    counted_through: Item | None = None
+
+    def has_counted(self, item: Any) -> bool:
+        """Return whether ``items`` already includes this item if it had a run before the rerun."""
+        with contextlib.suppress(TypeError, ArithmeticError):
+            return self.counted_through is not None and item <= self.counted_through
+        return False
 
 
 @dataclass
@@ -262,7 +269,7 @@ class LoopItem(Part):
 
     Attributes:
         loop_created: when that loop was created. The finished items of a loop share this time in the index.
-        released: the run was cancelled only because its loop was, so a later loop may continue it.
+        released: the run was cancelled only because its loop was, so a rerun or a later loop may continue it.
     """
 
     value: Item
@@ -289,6 +296,8 @@ class StoredRun(Stored):
         trimmed: the run has finished, and its arguments and step results were dropped to save space.
         first_revision: the version with which the open run, or an item's loop, was created.
         loop, item: set for a loop that has started, and for one of its items.
+        outcomes_since: for a loop with ``once_per="item"``, see ``sweep.outcomes_since``.
+        revived: an operator has rerun or made up such a loop, or retried it after it had failed.
         key: the key of the record, or an empty string until it is first needed.
         stub: only the run's identity and outcome are stored, to save space.
         stub_loop: for the stub of an item with ``once_per="item"``, the key segment of its loop's id.
@@ -318,6 +327,8 @@ class StoredRun(Stored):
     loop: LoopProgress | None = None
     item: LoopItem | None = None
     trimmed: bool = False
+    outcomes_since: float | None = None
+    revived: bool = False
     job: str = field(default="", kw_only=True, compare=False, metadata=NOT_STORED)
     key: str = field(default="", kw_only=True, compare=False, metadata=NOT_STORED)
     stub: bool = field(default=False, kw_only=True, compare=False, metadata=NOT_STORED)
@@ -441,11 +452,12 @@ class Control(Stored):
 
 @dataclass
 class Skip(Part):
-    """An inclusive range of scheduled times that were skipped."""
+    """An inclusive range of scheduled times that were skipped. A loop that makes one up gets ``outcomes_since``."""
 
     first_ms: int
     last_ms: int
     reason: SkipReason
+    outcomes_since: float | None = None
 
 
 @dataclass
@@ -555,11 +567,12 @@ class Swept(Stored):
     at: float
     expired_before: float = 0.0
 
+    def may_have_deleted(self, outcomes_since: float | None) -> bool:
+        return outcomes_since is not None and outcomes_since < self.expired_before
+
     def may_have_deleted_items_of(self, loop: StoredRun) -> bool:
-        """Return whether the outcome of an item that the loop has started or skipped may be gone."""
-        assert loop.loop is not None
-        oldest = min(loop.created, loop.loop.oldest_skipped or loop.created)
-        return loop.loop.cleaned or (loop.loop.once_per == "item" and oldest < self.expired_before)
+        """Return whether an outcome that the loop has seen, or would have seen at its own time, may be gone."""
+        return (loop.loop is not None and loop.loop.cleaned) or self.may_have_deleted(loop.outcomes_since)
 
 
 @dataclass

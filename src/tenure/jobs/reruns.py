@@ -2,7 +2,8 @@
 
 A rerun reopens the loop with a conditional write. With ``once_per="run"``, the cleanup deletes items only after it has
 deleted or marked their loop with such a write, so one of the two fails. With ``once_per="item"``, items expire one by
-one, so the loop compares its age with ``Swept.expired_before`` whenever it finds that one is missing.
+one, so a loop that an operator has revived, also by a make-up or a retry, compares its ``outcomes_since`` with
+``Swept.expired_before`` whenever it finds that one is missing.
 
 A time is made up by the schedule's own worker, which removes it from the skipped times as it advances the cursor.
 """
@@ -11,12 +12,20 @@ from __future__ import annotations
 
 import contextlib
 from datetime import datetime
+from typing import Final
 
 from tenure.core.errors import UsageError, VersionConflictError
 from tenure.jobs import states
 from tenure.jobs.records import MAKE_UP_MAX, Control, Cursor, Registration, StoredRun, Swept
 from tenure.jobs.storage import JobStorage, run_key
 from tenure.jobs.times import Plan, ms_of, run_id, zone_of
+
+_EXPIRED: Final = "the retention of its items has passed"
+_CHECK_RECORDS: Final = "tenure can no longer tell which items are missing, so check them in your own records"
+
+
+async def _swept(storage: JobStorage, job: str) -> Swept:
+    return await storage.read(Swept, job) or Swept(0.0)
 
 
 async def _may_have_lost_writes(storage: JobStorage, since: float) -> bool:
@@ -28,10 +37,7 @@ async def rerun(storage: JobStorage, job: str, id: str) -> None:
     while True:
         run = _finished_loop(await storage.peek(run_key(job, id)), f"run {id!r} of {job!r}")
         if (reason := await _why_outcomes_may_be_gone(storage, run)) is not None:
-            raise UsageError(
-                f"run {id!r} of {job!r} cannot be rerun, because {reason}",
-                "tenure can no longer tell which items are missing, so check them in your own records",
-            )
+            raise UsageError(f"run {id!r} of {job!r} cannot be rerun, because {reason}", _CHECK_RECORDS)
         states.reopen(run, storage.now())
         with contextlib.suppress(VersionConflictError):
             return await storage.save(run)
@@ -56,11 +62,20 @@ def _finished_loop(run: StoredRun | None, what: str) -> StoredRun:
 async def _why_outcomes_may_be_gone(storage: JobStorage, loop: StoredRun) -> str | None:
     if loop.stub:
         return "the Raft group has kept only its outcome"
-    if (await storage.read(Swept, loop.job) or Swept(0.0)).may_have_deleted_items_of(loop):
-        return "the retention of its items has passed"
+    if (await _swept(storage, loop.job)).may_have_deleted_items_of(loop):
+        return _EXPIRED
     if await _may_have_lost_writes(storage, loop.created):
         return "the store may have lost writes since it began"
     return None
+
+
+async def check_retry(storage: JobStorage, run: StoredRun) -> None:
+    """Raise UsageError for a failed loop that could repeat items."""
+    is_failed_loop = run.state == "failed" and run.outcomes_since is not None
+    if is_failed_loop and (await _swept(storage, run.job)).may_have_deleted_items_of(run):
+        raise UsageError(
+            f"run {run.id!r} of {run.job!r} cannot be retried, because {_EXPIRED}", f"{_CHECK_RECORDS}, and cancel it"
+        )
 
 
 async def make_up(storage: JobStorage, about: Registration, due: datetime) -> None:
@@ -96,7 +111,11 @@ async def _check_skipped(storage: JobStorage, about: Registration, cursor: Curso
     # The ends of a range may come from an earlier schedule.
     if skip is None or due_ms not in (skip.first_ms, skip.last_ms):
         plan = Plan(about.every_ms and about.every_ms / 1000, about.cron, 0, "latest", zone_of(about.zone))
-        if plan.newest(due_ms) != due_ms:
+        if skip is not None and not plan.includes(skip.first_ms, skip.last_ms):
+            raise UsageError(
+                f"{refusal} the schedule has changed", f"only the ends of an earlier range can be made up; {listed}"
+            )
+        if not plan.includes(due_ms):
             raise UsageError(f"{refusal} it is not in the schedule ({about.times})", listed)
     if due_ms > cursor.last_ms:
         raise UsageError(
@@ -106,3 +125,5 @@ async def _check_skipped(storage: JobStorage, about: Registration, cursor: Curso
         raise UsageError(f"{refusal} it is not recorded as skipped, so it may have run", listed)
     if skip.reason == "lost_writes" or await _may_have_lost_writes(storage, due_ms / 1000):
         raise UsageError(f"{refusal} the store may have lost the record of its run", "check your own records")
+    if (await _swept(storage, about.name)).may_have_deleted(skip.outcomes_since):
+        raise UsageError(f"{refusal} {_EXPIRED}", _CHECK_RECORDS)

@@ -289,7 +289,7 @@ def abandoned(run: StoredRun) -> Transition:
 
 
 def released() -> Transition:
-    """Cancel an item because its loop was cancelled. If a later loop can continue it, it keeps its step results."""
+    """Cancel an item because its loop was cancelled. It keeps its step results for a rerun or a later loop."""
     return Transition("released", "cancelled", 0, "its loop was cancelled")
 
 
@@ -372,6 +372,7 @@ def apply(run: StoredRun, transition: Transition, now: float) -> None:
     if event == "claimed":
         _note_claim(run.execution, transition, now)
     elif event == "retried":
+        run.revived |= run.state == "failed" and run.outcomes_since is not None
         _reset_failures(run)
         run.origin.delayed_until = min(run.origin.delayed_until, now)
     run.state, run.error, run.wake_at, run.owner = transition.state, error, transition.wake_at, transition.owner
@@ -425,7 +426,7 @@ def _finish(run: StoredRun, event: Event, now: float) -> None:
     """Mark the run as finished, and drop everything that is not needed for deduplication or display."""
     steps = run.work.steps
     run.ended, run.first_revision, run.origin = now, 0, replace(run.origin, traceparent=None, delayed_until=0.0)
-    if event == "released" and run.item is not None and run.item.once_per == "item":
+    if event == "released" and run.item is not None:
         run.work, run.item = Work(steps, attempt=run.work.attempt), replace(run.item, released=True)
         return
     # A cancelled run also keeps its unfinished steps, because an operator may need to complete or undo them manually.
@@ -452,7 +453,9 @@ def reopen(run: StoredRun, now: float) -> None:
     assert run.finished
     run.state, run.ended, run.error, run.work = "ready", None, None, Work()
     run.origin = replace(run.origin, bypassed_pause=None)
-    run.loop = replace(loop, after=None, rerun_at=round(now, 6))
+    run.revived = run.outcomes_since is not None
+    furthest = loop.counted_through if loop.after is None or loop.has_counted(loop.after) else loop.after
+    run.loop = replace(loop, after=None, rerun_at=round(now, 6), counted_through=furthest)
 
 
 def summary(run: StoredRun) -> Summary:

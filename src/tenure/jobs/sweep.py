@@ -16,7 +16,7 @@ from tenure.core.index import TAKE_MAX, Indexed
 from tenure.jobs import capacity
 from tenure.jobs.codec import Unreadable, decode
 from tenure.jobs.definition import Definition
-from tenure.jobs.records import HISTORY_LENGTH, Control, Cursor, JobHistory, Resolution, StoredRun, Swept
+from tenure.jobs.records import HISTORY_LENGTH, Control, Cursor, JobHistory, Resolution, StoredRun, Summary, Swept
 from tenure.jobs.storage import JobStorage, keys, queues, readable_runs
 from tenure.jobs.times import ms_of
 
@@ -67,23 +67,42 @@ async def sweep(job: Definition, storage: JobStorage, swept: Swept) -> bool:
 
     A record must be expired by both the local and the server's time.
     """
-    before = storage.earliest() - job.retention
-    items_before = min(before, await _next_scan_at(job, storage) - job.retention) - SEEN_RESOLUTION * job.retention
+    now = storage.earliest()
+    before, items_before = now - job.retention, _items_before(job, await _scans(job, storage), now)
     if written := await storage.write(job.name, replace(swept, expired_before=max(swept.expired_before, items_before))):
         await _Sweep(job, storage, before, items_before).run()
     return written
 
 
-async def _next_scan_at(job: Definition, storage: JobStorage) -> float:
-    """Return the first scheduled time after the last complete loop. Items do not age beyond that time.
+async def _scans(job: Definition, storage: JobStorage) -> list[Summary]:
+    """Return the job's recent complete loops."""
+    history = None if job.each is None else await storage.read(JobHistory, job.name)
+    return [run for run in (history or JobHistory()).runs if run.state == "done" and run.began is not None]
 
-    Otherwise, a long pause or outage would expire the items that the missed loops would have met again.
+
+def _items_before(job: Definition, scans: list[Summary], now: float) -> float:
+    """Return the time before which the retention of an item must have begun if it has expired by ``now``.
+
+    Items do not age beyond the first scheduled time after the last complete loop. Otherwise, a long pause or outage
+    would expire the items that the missed loops would have met again.
     """
-    if job.plan is None or job.each is None:
-        return math.inf
-    history = await storage.read(JobHistory, job.name) or JobHistory()
-    scans = [run.began for run in history.runs if run.state == "done" and run.began is not None]
-    return job.plan.after(ms_of(max(scans))) / 1000 if scans else 0.0
+    if job.plan is not None and job.each is not None:
+        now = min(now, job.plan.after(ms_of(max(run.began or 0.0 for run in scans))) / 1000 if scans else 0.0)
+    return now - job.retention - SEEN_RESOLUTION * job.retention
+
+
+async def outcomes_since(job: Definition, storage: JobStorage, at: float) -> float:
+    """Return the earliest time at which the retention began of an item that a loop at this time is likely to meet.
+
+    These are the items of the last complete loop before it, unless they have expired by then, and of all later loops.
+    """
+    scans = [run for run in await _scans(job, storage) if (run.began or 0.0) <= at]
+    expired_before = _items_before(job, scans, at)
+    # A time that was made up has met the items of its own period.
+    last = max(scans, key=lambda run: run.due_ms or ms_of(run.began or 0.0), default=None)
+    met = at if last is None or last.ended < expired_before else last.began or 0.0
+    # A stub rounds its time up to a second.
+    return max(met - SEEN_RESOLUTION * job.retention - 1, expired_before)
 
 
 class _Sweep:

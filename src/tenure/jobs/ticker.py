@@ -24,6 +24,7 @@ from tenure.jobs.executor import Disposition, holding, may_claim
 from tenure.jobs.incidents import Incidents
 from tenure.jobs.records import MAKE_UP_MAX, SKIPS_KEPT, Control, Cursor, Registration, Skip, SkipReason, StoredRun
 from tenure.jobs.storage import JobStorage, run_key
+from tenure.jobs.sweep import outcomes_since
 from tenure.jobs.times import Plan, ms_of, run_id
 from tenure.jobs.turns import attempt
 
@@ -220,7 +221,11 @@ async def _decide(job: Definition, waiting_since_ms: int) -> tuple[Cursor, Decis
     if not control.blocks_run(job.version) and not (job.single_attempt and incidents.open):
         gaps = gaps_of(control, incidents, single_attempt=job.single_attempt)
         decision = decide(plan, cursor.last_ms, ms_of(storage.earliest()), gaps, waiting_since_ms)
-    if decision.due_ms is not None:
+    # A time that is made up goes first, because another may always be due. With ``catch_up="none"``, that cannot wait.
+    is_urgent = decision.due_ms is not None and plan.catch_up == "none"
+    if (wanted := cursor.to_make_up(control)) and not is_urgent and not _is_paused(job):
+        decision, run = Decision(None, cursor.last_ms, []), _made_up_run(job, cursor, wanted[0])
+    elif decision.due_ms is not None:
         run = job.new_run(run_id(decision.due_ms))
         run.origin.due_ms = decision.due_ms
     elif control.requested_ms > cursor.followed_ms and not control.request_is_paused and job.version >= control.below:
@@ -228,12 +233,17 @@ async def _decide(job: Definition, waiting_since_ms: int) -> tuple[Cursor, Decis
         due_ms = control.requested_ms + (plan.newest(control.requested_ms) == control.requested_ms)
         run = job.new_run(run_id(due_ms))
         run.origin.due_ms, run.origin.requested, run.origin.bypassed_pause = due_ms, True, control.paused_since_ms
-    elif (wanted := cursor.to_make_up(control)) and not _is_paused(job):
-        run = job.new_run(run_id(wanted[0]))
-        run.origin.due_ms, run.origin.made_up = wanted[0], True
     if run is not None:
         run.origin.unverified = True
     return cursor, decision, run
+
+
+def _made_up_run(job: Definition, cursor: Cursor, due_ms: int) -> StoredRun:
+    run, skip = job.new_run(run_id(due_ms)), cursor.skip_of(due_ms)
+    assert skip is not None
+    run.origin.due_ms, run.origin.made_up = due_ms, True
+    run.outcomes_since, run.revived = skip.outcomes_since, skip.outcomes_since is not None
+    return run
 
 
 async def _rewind_if_lost(job: Definition, cursor: Cursor, lost_ms: int) -> None:
@@ -306,9 +316,14 @@ def _add_skip(plan: Plan, cursor: Cursor, skip: Skip) -> None:
 def _remove_skipped_time(plan: Plan, cursor: Cursor, due_ms: int) -> None:
     ranges = []
     for each in cursor.skipped:
-        earlier, later = min(each.last_ms, plan.newest(due_ms - 1)), max(each.first_ms, plan.after(due_ms))
-        is_hit = each.first_ms <= due_ms <= each.last_ms
-        ranges += [replace(each, last_ms=earlier), replace(each, first_ms=later)] if is_hit else [each]
+        if not each.first_ms <= due_ms <= each.last_ms:
+            ranges.append(each)
+        elif plan.includes(each.first_ms, each.last_ms):
+            ranges += [replace(each, last_ms=plan.newest(due_ms - 1)), replace(each, first_ms=plan.after(due_ms))]
+        else:
+            # Of the times of an earlier schedule, only the ends of the range are known.
+            ends = sorted({each.first_ms, each.last_ms} - {due_ms})
+            ranges += [replace(each, first_ms=end, last_ms=end) for end in ends]
     # Leave room for the ranges that the other requested times will split.
     cursor.skipped = [each for each in ranges if each.first_ms <= each.last_ms][-SKIPS_KEPT - MAKE_UP_MAX :]
 
@@ -317,6 +332,8 @@ async def _advance(job: Definition, cursor: Cursor, decision: Decision, run: Sto
     """Advance the schedule's cursor. Return False if another worker changed it first."""
     assert job.plan is not None
     for skip in decision.skipped:
+        if job.once_per == "item":
+            skip.outcomes_since = await outcomes_since(job, job.io, skip.first_ms / 1000)
         _add_skip(job.plan, cursor, skip)
     cursor.last_ms, cursor.next_ms = decision.last_ms, job.plan.after(decision.last_ms)
     if run is not None:

@@ -160,5 +160,8 @@ class Plan:
         """Return the last scheduled time at or before ``at_ms``."""
         return self._ticks.newest(at_ms)
 
+    def includes(self, *times_ms: int) -> bool:
+        return all(self.newest(each) == each for each in times_ms)
+
     def __str__(self) -> str:
         return f"{self.cron} {self.zone}" if self.every_ms is None else f"every {self.every_ms / 1000:.10g} s"

@@ -23,7 +23,7 @@ from tenure.jobs.codec import size_of
 from tenure.jobs.definition import Definition
 from tenure.jobs.records import Control, LoopProgress, RetryPause, StoredRun, Swept
 from tenure.jobs.storage import ID_MAX_CHARACTERS, key_of, keys, queues
-from tenure.jobs.sweep import SEEN_RESOLUTION
+from tenure.jobs.sweep import SEEN_RESOLUTION, outcomes_since
 from tenure.jobs.values import Item, as_item, item_text
 
 # A batch should take about this long, because the loop notices a cancellation at the latest when it saves the next.
@@ -45,10 +45,10 @@ PAUSE_AFTER_DEATHS: Final = states.DEATHS_MAX + 1
 PAUSE_AFTER_MISSES: Final = (10, 20, 40, 80, 160)
 PAUSE_EVERY_MISSES: Final = 100
 PAUSE_MAX_S: Final = 60.0
-OUTCOMES_EXPIRED: Final = "the rerun has stopped, because the retention of the loop's items has passed: cancel it"
+OUTCOMES_EXPIRED: Final = "the loop has stopped, because the retention of the loop's items has passed: cancel it"
 
 Meeting = Literal["started", "skipped", "counted"]
-"""What a loop did with an item. In a rerun, an item that already has a run was ``"counted"`` by the first pass."""
+"""What a loop did with an item. In a rerun, an item that already has a run may be ``"counted"`` by the first pass."""
 
 
 def pauses_after(misses: int, leaves_doubt: bool) -> bool:
@@ -87,6 +87,8 @@ class Loop:
         self._to_create: deque[StoredRun] = deque()
         self._met: dict[Item, Meeting] = {}
         self._resumed = set(self._unread)
+        # The cancelled items that a rerun is about to continue, and that an earlier pass has counted.
+        self._counted: set[Item] = set()
         self._reads_first = self.progress.once_per == "item" or self.progress.rerun_at is not None
         self._epoch = self._current_epoch()
         self._batch_began, self._batch_size = supervisor.clock(), 0
@@ -106,7 +108,7 @@ class Loop:
 
     def created(self, run: StoredRun) -> None:
         assert run.item is not None
-        self._met[run.item.value] = "started"
+        self._met[run.item.value] = "counted" if run.item.value in self._counted else "started"
         states.progressed(self._run)
 
     def conflicted(self, run: StoredRun) -> None:
@@ -130,6 +132,11 @@ class Loop:
     def _slowed(self, reason: str, delay_s: float) -> EndAttempt:
         self.progress.slowed = True
         return EndAttempt(states.postponed(self._run, reason, self._storage.now() + delay_s))
+
+    async def note_outcomes(self) -> None:
+        """Record which outcomes the loop relies on, in case an operator revives it much later."""
+        if self.progress.once_per == "item" and self._run.outcomes_since is None:
+            self._run.outcomes_since = await outcomes_since(self._job, self._storage, self._storage.latest())
 
     async def check_once_per(self) -> None:
         """Wait while items are open under the other ``once_per``, because this loop would not recognize them.
@@ -262,7 +269,7 @@ class Loop:
                     return
 
         await self._storage.for_each(items, read)
-        if wanted and self.progress.rerun_at is not None:
+        if wanted and self._run.revived:
             # The cleanup writes this record before it deletes, so it has not deleted the items that were just missing.
             swept = await self._storage.read(Swept, self._job.name)
             if swept is not None and swept.may_have_deleted_items_of(self._run):
@@ -274,7 +281,9 @@ class Loop:
         if found is None:
             return True
         is_own, per_item = found.instance == run.instance, self.progress.once_per == "item"
-        if found.item is not None and found.item.released:
+        if found.item is not None and found.item.released and (per_item or is_own):
+            if self.progress.has_counted(item):
+                self._counted.add(item)
             # Resolutions and the rows of transactional steps belong to the old instance.
             run.revision, run.instance, run.work = found.revision, found.instance, found.work
             run.execution.token = max(run.execution.token, found.execution.token)
@@ -287,8 +296,8 @@ class Loop:
             await self._note_seen(found)
         # An item that this loop continued for a cancelled one has that loop's instance.
         is_own = is_own or (per_item and keys.loop_slot(found) == keys.loop_slot(run))
-        rerun_at = self.progress.rerun_at
-        if rerun_at is None or (is_own and item in self._resumed and found.created >= rerun_at):
+        is_new = is_own and item in self._resumed and found.created >= (self.progress.rerun_at or 0.0)
+        if is_new or not self.progress.has_counted(item):
             self._met[item] = "started" if is_own else "skipped"
         else:
             self._met[item] = "counted"
@@ -299,9 +308,6 @@ class Loop:
         now, seen = self._storage.latest(), found.seen or found.ended
         if seen is not None and now - seen > SEEN_RESOLUTION * self._job.retention:
             await self._storage.save(replace(found, seen=round(now, 3)))
-        elif seen is not None:
-            # A stub rounds its time up to a second.
-            self.progress.oldest_skipped = min(seen - 1, self.progress.oldest_skipped or seen)
 
     # Methods that move the cursor.
 
