@@ -348,7 +348,7 @@ def test_item_cancelled_by_id_is_skipped_and_retry_says_what_to_do(tenure_local:
     job.run("first")
     tenure_local.jobs.cancel("job", "first:1")
     assert (job.run("second").state, calls) == ("done", ["first"])
-    with pytest.raises(tenure.UsageError, match=r"it is done, which is final\. To repeat its work"):
+    with pytest.raises(tenure.UsageError, match=r"it is done, which is final\. To repeat its work.*'rerun'"):
         tenure_local.jobs.retry("job", "second")
 
 

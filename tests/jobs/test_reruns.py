@@ -245,6 +245,20 @@ def test_time_is_made_up_before_those_that_are_due(tenure_fake: FakeCoordinator,
     assert times.ran == ran
 
 
+def test_submitted_run_cannot_take_the_id_of_a_scheduled_time(tenure_fake: FakeCoordinator) -> None:
+    ran: list[datetime] = []
+    with JobDriver(periodic(tenure_fake, "job", ran.append, every=HOUR)) as driver:
+        (due,) = skip_hours(driver, 1)
+        id = run_id(ms_of(due.timestamp()))
+        with pytest.raises(tenure.UsageError, match=f"tenure jobs run job --due {id}"):
+            tenure_fake.jobs.submit("job", id)
+        tenure_fake.jobs.run_now("job", due)
+        driver.advance(0)
+    assert ran == [due]
+    tenure.job(tenure_fake, "unscheduled")(print).submit("registers the job")
+    assert tenure_fake.jobs.submit("unscheduled", id)
+
+
 def test_making_up_a_time_of_an_earlier_schedule_invents_no_other(tenure_fake: FakeCoordinator) -> None:
     ran: list[datetime] = []
     jobs = Timeline(tenure_fake, HOUR).fake.jobs

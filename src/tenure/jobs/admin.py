@@ -38,7 +38,7 @@ from tenure.jobs.rescue import has_ended, rescue
 from tenure.jobs.status import Doubt, JobState, RunFailure, RunPage, RunState
 from tenure.jobs.storage import JobStorage, job_name, queues, slot
 from tenure.jobs.submission import add_run, new_run, not_submittable, start_time
-from tenure.jobs.times import ms_of
+from tenure.jobs.times import is_run_id, ms_of
 from tenure.jobs.transactions.outbox import OutboxMover
 from tenure.jobs.values import Item, RunId, as_item, id_text, item_text, pack
 
@@ -186,13 +186,18 @@ class AsyncJobs:
         """Submit a run by job name, for services that do not import the job's code.
 
         This works like ``Job.submit``, except that any version of the job may execute the run, and that the
-        arguments are not checked against the function. It also raises UsageError if the job is not registered. A job is
-        registered when its first worker starts. A new run of a loop with ``once_per="run"`` repeats every item, whereas
-        ``rerun`` processes only those that a loop missed.
+        arguments are not checked against the function. It also raises UsageError if the job is not registered, or has a
+        schedule and ``id`` looks like a scheduled time. A job is registered when its first worker starts. A new run of
+        a loop with ``once_per="run"`` repeats every item, whereas ``rerun`` processes only those that a loop missed.
         """
         run = new_run(self._storage, job_name(name), id, args, start_time(self._storage, at, delay))
-        if (await self._registration(name)).kind != "job":
+        if (about := await self._registration(name)).kind != "job":
             raise not_submittable(name)
+        if about.times is not None and is_run_id(run.id):
+            raise UsageError(
+                f"ids such as {run.id!r} are reserved for the scheduled runs of {name!r}",
+                f"use another id, or make up a skipped time with 'tenure jobs run {name} --due {run.id}'",
+            )
         return await add_run(self._storage, run)
 
     async def resolve(
@@ -526,6 +531,8 @@ class AsyncJobs:
             run = await storage.find(name, id)
         if run is None or run.finished:
             again = "which is final. To repeat its work, submit a new id, or have a loop return a new item"
+            if run is not None and run.loop is not None:
+                again += ". Its failed items have their own ids, and 'rerun' processes the items that it missed"
             hint = "it was never submitted, or it has finished" if run is None else f"it is {run.state}, {again}"
             raise UsageError(f"job {name!r} has no open run {id!r}", hint)
         return run

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from datetime import datetime, timedelta, timezone, tzinfo
 from typing import Final, Literal, get_args
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
@@ -129,6 +130,11 @@ def ms_of(seconds: float) -> int:
 def run_id(due_ms: int) -> str:
     """Return the run id for a scheduled time, which is that time in ISO 8601 format."""
     return at(due_ms).isoformat(timespec="milliseconds" if due_ms % 1000 else "seconds").replace("+00:00", "Z")
+
+
+def is_run_id(id: str) -> bool:
+    """Return whether the text has the format of ``run_id``."""
+    return re.fullmatch(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d{3})?Z", id) is not None
 
 
 class Plan:
