@@ -79,7 +79,6 @@ RUN = r.StoredRun(
     ),
     trimmed=True,
     outcomes_since=0.5,
-    revived=True,
 )
 # A real run never has all of these fields at once.
 RUN = replace(RUN, wake_at=ITEM.wake_at, seen=ITEM.seen, work=replace(ITEM.work, held=True), item=ITEM.item)

@@ -233,12 +233,13 @@ def test_skipped_time_is_made_up_once_under_its_own_id(fake: FakeCoordinator, ki
     assert len(ran) == len(set(ran)) == 3 + HISTORY_LENGTH + 2
 
 
-@pytest.mark.parametrize(("catch_up", "ran"), [("latest", [1, 3]), ("all", [1, 2, 3])])
-def test_time_is_made_up_before_those_that_are_due(tenure_fake: FakeCoordinator, catch_up: str, ran: list[int]) -> None:
+@pytest.mark.parametrize(("catch_up", "ran"), [("latest", [1, 4, 2]), ("all", [1, 3, 2, 4])])
+def test_made_up_times_take_turns_with_due_ones(tenure_fake: FakeCoordinator, catch_up: str, ran: list[int]) -> None:
     times = Timeline(tenure_fake, HOUR)
     with JobDriver(times.periodic(catch_up=catch_up)) as driver:
-        (due,) = skip_hours(driver, 1)
-    tenure_fake.jobs.run_now("job", due)
+        skipped = skip_hours(driver, 2)
+    for due in skipped:
+        tenure_fake.jobs.run_now("job", due)
     tenure_fake.clock.advance(2 * HOUR)
     with JobDriver(times.periodic(catch_up=catch_up)) as driver:
         driver.advance(0)
@@ -302,11 +303,11 @@ class Nights:
         self.broken.clear()
         assert self.jobs.item("job", "night 1") is None, "the cleanup is deleting items"
 
-    def revive(self) -> None:
+    def revive(self, *, force: bool = False) -> None:
         if self.missed_by == "pause":
-            self.jobs.run_now("job", self.jobs.state("job").skipped[0].last)
+            self.jobs.run_now("job", self.jobs.state("job").skipped[0].last, force=force)
         else:
-            self.jobs.retry("job", list(self.jobs.runs("job", state="failed"))[-1].id)
+            self.jobs.retry("job", list(self.jobs.runs("job", state="failed"))[-1].id, force=force)
 
 
 both_ways_to_miss = pytest.mark.parametrize("missed_by", ["pause", "failure"])
@@ -323,27 +324,35 @@ def test_recent_loop_is_revived_while_older_items_expire(tenure_fake: FakeCoordi
 
 
 @both_ways_to_miss
-def test_loop_is_not_revived_once_the_items_of_its_predecessor_expire(
+def test_loop_needs_force_once_the_items_of_its_predecessor_expire(
     tenure_fake: FakeCoordinator, missed_by: str
 ) -> None:
     nights = Nights(tenure_fake, missed_by)
     with JobDriver(nights.job, raise_errors=False) as driver:
         nights.work_until(driver, 20)
-    with pytest.raises(tenure.UsageError, match="retention of its items has passed"):
-        nights.revive()
-
-
-@both_ways_to_miss
-def test_revived_loop_stops_if_the_items_expire_before_it_runs(tenure_fake: FakeCoordinator, missed_by: str) -> None:
-    nights = Nights(tenure_fake, missed_by)
-    with JobDriver(nights.job, raise_errors=False) as driver:
-        nights.work_until(driver, 18)
-    nights.revive()
-    sweep_now(billing(tenure_fake, [], Service(), "item", retention=PERIOD))
-    with JobDriver(nights.job, raise_errors=False) as driver:
+        with pytest.raises(tenure.UsageError, match=r"would be repeated.*--force"):
+            nights.revive()
         driver.advance(1)
-    assert "retention of the loop's items has passed" in str(list(nights.jobs.runs("job"))[-1].error)
-    assert nights.bank.effects["month 2"] == 1
+        assert (nights.bank.effects["night 14"], nights.bank.effects["month 2"]) == (0, 1)
+        nights.revive(force=True)
+        driver.advance(1)
+    assert (nights.bank.effects["night 14"], nights.bank.effects["month 2"]) == (1, 2)
+
+
+@pytest.mark.parametrize("nights", [1, 1.3])
+def test_latest_loop_can_be_rerun_for_as_long_as_its_items_are_kept(
+    tenure_fake: FakeCoordinator, nights: float
+) -> None:
+    customers, bank = [1], Service()
+    Timeline(tenure_fake)
+    job = billing(tenure_fake, customers, bank, "item", every=PERIOD, retention=nights * PERIOD)
+    with JobDriver(job) as driver:
+        driver.advance(3.7 * PERIOD)
+        sweep_now(job)
+        customers.append(2)
+        tenure_fake.jobs.rerun("job", run_id(ms_of(tenure_fake.jobs.state("job").runs[0].due.timestamp())))
+        driver.advance(0)
+    assert bank.effects == {(1,): 1, (2,): 1}
 
 
 def test_loop_that_was_only_waiting_continues_after_the_retention(tenure_fake: FakeCoordinator) -> None:

@@ -134,7 +134,7 @@ def run_now(coordinator: Coordinator, args: argparse.Namespace) -> int:
     about = _registration(coordinator, name)
     if due is None and about is not None and about.times is not None:
         _confirm_extra_run(args, about)
-    coordinator.jobs.run_now(name, due)
+    coordinator.jobs.run_now(name, due, force=args.force)
     which = "a run" if due is None else f"the run {run_id(ms_of(due.timestamp()))}"
     return _report_request(coordinator, args, f"{which} of {name} was requested", bypasses_pause=due is None)
 
@@ -263,7 +263,7 @@ def resolve(coordinator: Coordinator, args: argparse.Namespace) -> int:
 
 def retry(coordinator: Coordinator, args: argparse.Namespace) -> int:
     def command(run: RunState) -> Awaitable[None]:
-        return coordinator.aio.jobs.retry(args.job, run.id, version=args.version)
+        return coordinator.aio.jobs.retry(args.job, run.id, version=args.version, force=args.force)
 
     def line(run: RunState) -> str:
         stays = run.state == "in_doubt"

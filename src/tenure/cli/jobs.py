@@ -80,6 +80,7 @@ ARGUMENTS: dict[str, tuple[str, dict[str, Any]]] = {
         {"type": int, "metavar": "N", "help": "pause only the workers with a lower version of the job"},
     ),
     "--yes": _flag("--yes", "do not ask before repeating side effects"),
+    "--force": _flag("--force", "start an old loop even if it may repeat items whose outcomes have expired"),
     "--due": ("--due", {"metavar": "TIME", "help": "make up this skipped time, such as 2026-01-01T02:00:00Z"}),
     "--prefix": ("--prefix", {"metavar": "TEXT", "help": "list the runs and items whose id or item starts with this"}),
     "--loop": ("--loop", {"metavar": "ID", "help": "list the items of this run"}),
@@ -436,7 +437,7 @@ ACTIONS = {
         job_runs.resolve,
     ),
     "retry": _action(
-        "JOB [ID...] --failed --open-state --version",
+        "JOB [ID...] --failed --open-state --version --force",
         "retry runs, or start delayed runs early",
         "Retry runs now, and reset their attempt count. Completed steps are not repeated.",
         "retry billing 2026-01-01T02:00:00Z:17",
@@ -473,7 +474,7 @@ ACTIONS = {
         _then_show(lambda coordinator, args: coordinator.jobs.resume(args.job)),
     ),
     "run": _action(
-        "JOB --due --yes",
+        "JOB --due --yes --force",
         "run a scheduled job now, or make up a skipped time",
         "Request an extra run of a scheduled job, even if it is paused. The run uses new idempotency keys, so it "
         "repeats all side effects and asks first, unless it is a loop with once_per='item'. With --due, make up a "

@@ -259,7 +259,7 @@ class AsyncJobs:
                 "a resolution cannot be changed",
             )
 
-    async def retry(self, name: str, id: RunId, *, version: int | None = None) -> None:
+    async def retry(self, name: str, id: RunId, *, version: int | None = None, force: bool = False) -> None:
         """Make a run ready immediately and reset its attempt count, even if it was submitted for a later time.
 
         Completed steps are not repeated, and a step that is in doubt stays in doubt. Retrying a loop or an item also
@@ -267,16 +267,18 @@ class AsyncJobs:
 
         Args:
             version: reassign the run to this version of the job, for example after a rollback.
+            force: retry a failed loop with ``once_per="item"`` even if it may repeat items that have expired.
 
         Raises:
-            UsageError: the run does not exist or has finished, or is a failed loop whose items may have expired.
+            UsageError: the run does not exist or has finished, or is a failed loop that needs ``force``.
             Unavailable: a worker is executing the run. Nothing was changed.
         """
         storage, id, wanted = self._storage, id_text(id), None if version is None else version_of(version)
         for pause_s in OWNER_WAIT_S:
             run = await self._open_run(name, id)
             if run.owner is None or await self._was_abandoned(run):
-                await reruns.check_retry(storage, run)
+                if not arguments.flag(force, "force"):
+                    await reruns.check_retry(storage, run)
                 if run.item or run.loop:
                     await self._end_retry_pause(name)
                 with contextlib.suppress(VersionConflictError):
@@ -430,7 +432,7 @@ class AsyncJobs:
 
         await self._storage.change_control(name, change)
 
-    async def run_now(self, name: str, due: datetime | None = None) -> None:
+    async def run_now(self, name: str, due: datetime | None = None, *, force: bool = False) -> None:
         """Request an extra run of a scheduled job, or with ``due``, the run of a time that was skipped.
 
         An extra run has new idempotency keys, so it repeats every side effect, except with ``once_per="item"``. To
@@ -443,15 +445,16 @@ class AsyncJobs:
         Args:
             due: one of the times in ``JobState.skipped``, with a time zone. The run gets the id, ``due`` and keys that
                 it would have had, and is only created once. It waits while the job is paused.
+            force: make up a time of a loop with ``once_per="item"`` even if it may repeat items that have expired.
 
         Raises:
-            UsageError: the job is not registered or has no schedule, or ``due`` is not known to have been skipped,
-                or the items that its loop would have skipped may have expired.
+            UsageError: the job is not registered or has no schedule, or ``due`` is not known to have been skipped
+                or needs ``force``.
         """
         if (about := await self._registration(name)).times is None:
             raise UsageError(f"job {name!r} has no schedule", "submit a run with an id instead")
         if due is not None:
-            return await reruns.make_up(self._storage, about, due)
+            return await reruns.make_up(self._storage, about, due, force=arguments.flag(force, "force"))
         followed_ms = (await self._storage.read(Cursor, name) or Cursor()).followed_ms
 
         def change(control: Control) -> None:

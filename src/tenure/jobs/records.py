@@ -297,7 +297,6 @@ class StoredRun(Stored):
         first_revision: the version with which the open run, or an item's loop, was created.
         loop, item: set for a loop that has started, and for one of its items.
         outcomes_since: for a loop with ``once_per="item"``, see ``sweep.outcomes_since``.
-        revived: an operator has rerun or made up such a loop, or retried it after it had failed.
         key: the key of the record, or an empty string until it is first needed.
         stub: only the run's identity and outcome are stored, to save space.
         stub_loop: for the stub of an item with ``once_per="item"``, the key segment of its loop's id.
@@ -328,7 +327,6 @@ class StoredRun(Stored):
     item: LoopItem | None = None
     trimmed: bool = False
     outcomes_since: float | None = None
-    revived: bool = False
     job: str = field(default="", kw_only=True, compare=False, metadata=NOT_STORED)
     key: str = field(default="", kw_only=True, compare=False, metadata=NOT_STORED)
     stub: bool = field(default=False, kw_only=True, compare=False, metadata=NOT_STORED)

@@ -2,8 +2,8 @@
 
 A rerun reopens the loop with a conditional write. With ``once_per="run"``, the cleanup deletes items only after it has
 deleted or marked their loop with such a write, so one of the two fails. With ``once_per="item"``, items expire one by
-one, so a loop that an operator has revived, also by a make-up or a retry, compares its ``outcomes_since`` with
-``Swept.expired_before`` whenever it finds that one is missing.
+one, so the loop compares its ``outcomes_since`` with ``Swept.expired_before`` whenever it finds that one is missing.
+A make-up and the retry of a failed loop compare them once, unless the operator forces them.
 
 A time is made up by the schedule's own worker, which removes it from the skipped times as it advances the cursor.
 """
@@ -16,12 +16,12 @@ from typing import Final
 
 from tenure.core.errors import UsageError, VersionConflictError
 from tenure.jobs import states
-from tenure.jobs.records import MAKE_UP_MAX, Control, Cursor, Registration, StoredRun, Swept
+from tenure.jobs.records import MAKE_UP_MAX, Control, Cursor, Registration, Skip, StoredRun, Swept
 from tenure.jobs.storage import JobStorage, run_key
 from tenure.jobs.times import Plan, ms_of, run_id, zone_of
 
-_EXPIRED: Final = "the retention of its items has passed"
-_CHECK_RECORDS: Final = "tenure can no longer tell which items are missing, so check them in your own records"
+_SHARES_ITEMS: Final = "items that it may share with earlier loops have expired, and would be repeated"
+_FORCE: Final = "if each= returns only items that are still to be done, pass force=True, or --force on the command line"
 
 
 async def _swept(storage: JobStorage, job: str) -> Swept:
@@ -37,7 +37,10 @@ async def rerun(storage: JobStorage, job: str, id: str) -> None:
     while True:
         run = _finished_loop(await storage.peek(run_key(job, id)), f"run {id!r} of {job!r}")
         if (reason := await _why_outcomes_may_be_gone(storage, run)) is not None:
-            raise UsageError(f"run {id!r} of {job!r} cannot be rerun, because {reason}", _CHECK_RECORDS)
+            raise UsageError(
+                f"run {id!r} of {job!r} cannot be rerun, because {reason}",
+                "tenure can no longer tell which items are missing, so check them in your own records",
+            )
         states.reopen(run, storage.now())
         with contextlib.suppress(VersionConflictError):
             return await storage.save(run)
@@ -63,7 +66,7 @@ async def _why_outcomes_may_be_gone(storage: JobStorage, loop: StoredRun) -> str
     if loop.stub:
         return "the Raft group has kept only its outcome"
     if (await _swept(storage, loop.job)).may_have_deleted_items_of(loop):
-        return _EXPIRED
+        return "the retention of its items has passed"
     if await _may_have_lost_writes(storage, loop.created):
         return "the store may have lost writes since it began"
     return None
@@ -73,19 +76,20 @@ async def check_retry(storage: JobStorage, run: StoredRun) -> None:
     """Raise UsageError for a failed loop that could repeat items."""
     is_failed_loop = run.state == "failed" and run.outcomes_since is not None
     if is_failed_loop and (await _swept(storage, run.job)).may_have_deleted_items_of(run):
-        raise UsageError(
-            f"run {run.id!r} of {run.job!r} cannot be retried, because {_EXPIRED}", f"{_CHECK_RECORDS}, and cancel it"
-        )
+        raise UsageError(f"run {run.id!r} of {run.job!r} was not retried, because {_SHARES_ITEMS}", _FORCE)
 
 
-async def make_up(storage: JobStorage, about: Registration, due: datetime) -> None:
+async def make_up(storage: JobStorage, about: Registration, due: datetime, *, force: bool) -> None:
     """Ask the job's workers to create the run of a skipped time, or raise UsageError."""
     if not isinstance(due, datetime) or due.utcoffset() is None:
         raise UsageError(f"due must be a datetime with a time zone, got {due!r}", "set its tzinfo")
     if about.kind not in ("job", "schedule"):
         raise UsageError(f"{about.name!r} is scheduled by {about.kind}, so tenure cannot make up its times", "omit due")
     due_ms, cursor = ms_of(due.timestamp()), await storage.read(Cursor, about.name) or Cursor()
-    await _check_skipped(storage, about, cursor, due_ms)
+    skip = await _checked_skip(storage, about, cursor, due_ms)
+    if not force and (await _swept(storage, about.name)).may_have_deleted(skip.outcomes_since):
+        what = f"the time {run_id(due_ms)} of {about.name!r}"
+        raise UsageError(f"{what} was not made up, because {_SHARES_ITEMS}", _FORCE)
 
     def change(control: Control) -> None:
         control.make_up_ms = sorted({*cursor.to_make_up(control), *_later(control, cursor), due_ms})
@@ -102,7 +106,7 @@ def _later(control: Control, cursor: Cursor) -> list[int]:
     return [due_ms for due_ms in control.make_up_ms if due_ms > cursor.last_ms]
 
 
-async def _check_skipped(storage: JobStorage, about: Registration, cursor: Cursor, due_ms: int) -> None:
+async def _checked_skip(storage: JobStorage, about: Registration, cursor: Cursor, due_ms: int) -> Skip:
     id, skip = run_id(due_ms), cursor.skip_of(due_ms)
     refusal = f"the time {id} of {about.name!r} cannot be made up, because"
     listed = f"'tenure jobs show {about.name}' lists the skipped times"
@@ -125,5 +129,4 @@ async def _check_skipped(storage: JobStorage, about: Registration, cursor: Curso
         raise UsageError(f"{refusal} it is not recorded as skipped, so it may have run", listed)
     if skip.reason == "lost_writes" or await _may_have_lost_writes(storage, due_ms / 1000):
         raise UsageError(f"{refusal} the store may have lost the record of its run", "check your own records")
-    if (await _swept(storage, about.name)).may_have_deleted(skip.outcomes_since):
-        raise UsageError(f"{refusal} {_EXPIRED}", _CHECK_RECORDS)
+    return skip

@@ -372,7 +372,6 @@ def apply(run: StoredRun, transition: Transition, now: float) -> None:
     if event == "claimed":
         _note_claim(run.execution, transition, now)
     elif event == "retried":
-        run.revived |= run.state == "failed" and run.outcomes_since is not None
         _reset_failures(run)
         run.origin.delayed_until = min(run.origin.delayed_until, now)
     run.state, run.error, run.wake_at, run.owner = transition.state, error, transition.wake_at, transition.owner
@@ -453,7 +452,6 @@ def reopen(run: StoredRun, now: float) -> None:
     assert run.finished
     run.state, run.ended, run.error, run.work = "ready", None, None, Work()
     run.origin = replace(run.origin, bypassed_pause=None)
-    run.revived = run.outcomes_since is not None
     furthest = loop.counted_through if loop.after is None or loop.has_counted(loop.after) else loop.after
     run.loop = replace(loop, after=None, rerun_at=round(now, 6), counted_through=furthest)
 

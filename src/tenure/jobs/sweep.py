@@ -101,8 +101,13 @@ async def outcomes_since(job: Definition, storage: JobStorage, at: float) -> flo
     # A time that was made up has met the items of its own period.
     last = max(scans, key=lambda run: run.due_ms or ms_of(run.began or 0.0), default=None)
     met = at if last is None or last.ended < expired_before else last.began or 0.0
+    return max(retained_since(job, met), expired_before)
+
+
+def retained_since(job: Definition, met: float) -> float:
+    """Return the earliest time at which the retention began of an item that a loop has met at this time."""
     # A stub rounds its time up to a second.
-    return max(met - SEEN_RESOLUTION * job.retention - 1, expired_before)
+    return met - SEEN_RESOLUTION * job.retention - 1
 
 
 class _Sweep:

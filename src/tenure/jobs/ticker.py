@@ -221,8 +221,7 @@ async def _decide(job: Definition, waiting_since_ms: int) -> tuple[Cursor, Decis
     if not control.blocks_run(job.version) and not (job.single_attempt and incidents.open):
         gaps = gaps_of(control, incidents, single_attempt=job.single_attempt)
         decision = decide(plan, cursor.last_ms, ms_of(storage.earliest()), gaps, waiting_since_ms)
-    # A time that is made up goes first, because another may always be due. With ``catch_up="none"``, that cannot wait.
-    is_urgent = decision.due_ms is not None and plan.catch_up == "none"
+    is_urgent = decision.due_ms is not None and _due_time_goes_first(plan, cursor, control)
     if (wanted := cursor.to_make_up(control)) and not is_urgent and not _is_paused(job):
         decision, run = Decision(None, cursor.last_ms, []), _made_up_run(job, cursor, wanted[0])
     elif decision.due_ms is not None:
@@ -238,11 +237,16 @@ async def _decide(job: Definition, waiting_since_ms: int) -> tuple[Cursor, Decis
     return cursor, decision, run
 
 
+def _due_time_goes_first(plan: Plan, cursor: Cursor, control: Control) -> bool:
+    """Due times and made-up ones take turns, so that neither starves. With ``catch_up="none"``, none can wait."""
+    return plan.catch_up == "none" or any(run_id(each) == cursor.newest for each in control.make_up_ms)
+
+
 def _made_up_run(job: Definition, cursor: Cursor, due_ms: int) -> StoredRun:
     run, skip = job.new_run(run_id(due_ms)), cursor.skip_of(due_ms)
     assert skip is not None
     run.origin.due_ms, run.origin.made_up = due_ms, True
-    run.outcomes_since, run.revived = skip.outcomes_since, skip.outcomes_since is not None
+    run.outcomes_since = skip.outcomes_since
     return run
 
 

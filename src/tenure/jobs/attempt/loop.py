@@ -23,7 +23,7 @@ from tenure.jobs.codec import size_of
 from tenure.jobs.definition import Definition
 from tenure.jobs.records import Control, LoopProgress, RetryPause, StoredRun, Swept
 from tenure.jobs.storage import ID_MAX_CHARACTERS, key_of, keys, queues
-from tenure.jobs.sweep import SEEN_RESOLUTION, outcomes_since
+from tenure.jobs.sweep import SEEN_RESOLUTION, outcomes_since, retained_since
 from tenure.jobs.values import Item, as_item, item_text
 
 # A batch should take about this long, because the loop notices a cancellation at the latest when it saves the next.
@@ -45,7 +45,7 @@ PAUSE_AFTER_DEATHS: Final = states.DEATHS_MAX + 1
 PAUSE_AFTER_MISSES: Final = (10, 20, 40, 80, 160)
 PAUSE_EVERY_MISSES: Final = 100
 PAUSE_MAX_S: Final = 60.0
-OUTCOMES_EXPIRED: Final = "the loop has stopped, because the retention of the loop's items has passed: cancel it"
+OUTCOMES_EXPIRED: Final = "the rerun has stopped, because the retention of the loop's items has passed: cancel it"
 
 Meeting = Literal["started", "skipped", "counted"]
 """What a loop did with an item. In a rerun, an item that already has a run may be ``"counted"`` by the first pass."""
@@ -134,7 +134,7 @@ class Loop:
         return EndAttempt(states.postponed(self._run, reason, self._storage.now() + delay_s))
 
     async def note_outcomes(self) -> None:
-        """Record which outcomes the loop relies on, in case an operator revives it much later."""
+        """Record which outcomes the loop relies on, in case an operator retries or reruns it much later."""
         if self.progress.once_per == "item" and self._run.outcomes_since is None:
             self._run.outcomes_since = await outcomes_since(self._job, self._storage, self._storage.latest())
 
@@ -171,8 +171,11 @@ class Loop:
             await self._save()
 
     async def note_full_scan(self) -> None:
-        """Record that every item has a run, if that ends the effect of an incident on the job's new items."""
+        """Record that every item has a run, which can end the effect of an incident on the job's new items."""
         storage, name = self._storage, self._job.name
+        if self._run.outcomes_since is not None:
+            # The loop has extended the retention of its items, so it no longer relies on its predecessor.
+            self._run.outcomes_since = max(self._run.outcomes_since, retained_since(self._job, self._run.created))
 
         def change(control: Control) -> None:
             control.scanned_at = storage.latest()
@@ -269,7 +272,7 @@ class Loop:
                     return
 
         await self._storage.for_each(items, read)
-        if wanted and self._run.revived:
+        if wanted and self.progress.rerun_at is not None:
             # The cleanup writes this record before it deletes, so it has not deleted the items that were just missing.
             swept = await self._storage.read(Swept, self._job.name)
             if swept is not None and swept.may_have_deleted_items_of(self._run):
