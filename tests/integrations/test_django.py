@@ -154,9 +154,10 @@ from tenure.integrations.django import scheduled
 async def held(due):
     with open("runs", "a", buffering=1) as runs:
         print("began", due.isoformat(), os.getpid(), file=runs)
+        # Start no thread yet. A new one can take the signal from the main thread, and then uWSGI exits at once.
         while not os.path.exists("may-end"):
-            await asyncio.to_thread(__import__("threading").Event().wait, 0.02)
-        print("ended", due.isoformat(), os.getpid(), file=runs)
+            await asyncio.sleep(0.02)
+        await asyncio.to_thread(print, "ended", due.isoformat(), os.getpid(), file=runs)
 """
 NOTE_THREADS = """
 import os
