@@ -1,8 +1,8 @@
 """Setup that gives every test the same environment, regardless of how pytest was started.
 
-A shell starts background jobs with SIGINT and SIGQUIT ignored. Python and its child processes then never raise
-KeyboardInterrupt, and ``tenure lock`` keeps ignored signals ignored. The default handlers are restored here so that
-signal tests also work in a background job.
+A shell starts background jobs with SIGINT and SIGQUIT ignored, and ``nohup`` ignores SIGHUP. Python and its child
+processes then never raise KeyboardInterrupt, and ``tenure lock`` keeps ignored signals ignored. The default handlers
+are restored here so that signal tests also work in a background job.
 """
 
 from __future__ import annotations
@@ -33,8 +33,9 @@ for name in [name for name in os.environ if name.startswith("TENURE_")]:
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
-if signal.getsignal(signal.SIGQUIT) is signal.SIG_IGN:
-    signal.signal(signal.SIGQUIT, signal.SIG_DFL)
+for number in (signal.SIGQUIT, signal.SIGHUP):
+    if signal.getsignal(number) is signal.SIG_IGN:
+        signal.signal(number, signal.SIG_DFL)
 
 # By default, Hypothesis fails a test if the machine stalls for a moment while it generates or runs an example.
 hypothesis.settings.register_profile("tenure", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow])
@@ -51,12 +52,17 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_teardown() -> Generator[None, None, None]:
-    """Flush the background logging thread, so that no record ends up in the next test's ``caplog``."""
+def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> Generator[None, None, None]:
+    """Keep a test from affecting the next one."""
     try:
         return (yield)
     finally:
+        # Otherwise, a record could end up in the next test's ``caplog``.
         logs.flush()
+        if nextitem is not None and nextitem.path != item.path:
+            # Otherwise, collections grow until they stop all threads for longer than a short lease or election timeout.
+            gc.collect()
+            gc.freeze()
 
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:
