@@ -11,13 +11,16 @@ from typing import Any
 import pytest
 
 import tenure
+from tenure.core.runtime.steps import without_loop
 from tenure.jobs import ItemCounts, Job, Run
 from tenure.jobs.attempt.loop import PAUSE_AFTER_DEATHS, PAUSE_MAX_S
 from tenure.jobs.items import RATE_SLACK_S
-from tenure.jobs.states import DEATHS_MAX
+from tenure.jobs.records import Failure
+from tenure.jobs.states import DEATHS_MAX, SUSPICIOUS_DEATHS
+from tenure.jobs.storage import JobStorage, keys
 from tenure.recipes import Limit
 from tenure.testing import Crash, FakeCoordinator, JobDriver, every_crash
-from tests.jobs.support_jobs import DAY, QUICK, Killed, Service, crash, kill, pages, states, sweep_now
+from tests.jobs.support_jobs import DAY, QUICK, Killed, Service, crash, kill, pages, states, stored, sweep_now
 from tests.jobs.support_schedules import NEVER
 from tests.support import eventually
 
@@ -335,6 +338,25 @@ def test_later_run_takes_the_items_that_a_cancelled_loop_left(coordinator: tenur
     assert service.effects == Counter([1, -1, 2])
     assert job.run("second").state == "done"
     assert service.effects == Counter([1, -1, 2, -2, 3, -3] + ([1, -1, 2] if once_per == "run" else []))
+
+
+def test_loop_whose_workers_keep_dying_does_not_wait_for_the_retries_of_another(
+    tenure_local: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Deaths during that wait would count against the loop, and finally fail it."""
+    monkeypatch.setattr("tenure.jobs.items.LEASE_WAIT_S", 3600.0)
+    job = tenure.job(tenure_local, "job", each=pages([1]), once_per="run")(lambda run, item: None)
+    job.submit("a")
+    loop = stored(tenure_local)
+    loop.work.deaths, loop.failures = SUSPICIOUS_DEATHS, [Failure(loop.created, "its worker died")]
+    without_loop(JobStorage(tenure_local).save(loop))
+    lease = without_loop(JobStorage(tenure_local).acquire(keys.retries_lease_name("job"), 600.0))
+    assert lease is not None
+    with job:
+        try:
+            eventually(lambda: stored(tenure_local).finished, 30)
+        finally:
+            lease.release()
 
 
 def test_item_cancelled_by_id_is_skipped_and_retry_says_what_to_do(tenure_local: tenure.Coordinator) -> None:

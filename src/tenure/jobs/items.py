@@ -173,7 +173,8 @@ class Items:
         self._retries = _Retries(job, worker, allowed=loop is None or bool(resources), gives_way=gives_way)
         if loop is not None and loop.claim.run.failures and not worker.direct:
             # The items that were interrupted go first, and the worker that they have woken is about to give way.
-            self._retries.lease_wait_s = LEASE_WAIT_S
+            # But another loop may hold the lease, and further deaths during the wait could fail this one.
+            self._retries.lease_wait_s = 0.0 if states.may_kill_worker(loop.claim.run) else LEASE_WAIT_S
         width = job.item_concurrency if runner.can_abandon else 1
         self._pace = _Pace(job.item_rate, width, self._clock())
         # The attempts that have not ended, and those of them whose function has not succeeded yet.
