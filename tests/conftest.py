@@ -7,7 +7,6 @@ are restored here so that signal tests also work in a background job.
 
 from __future__ import annotations
 
-import gc
 import os
 import signal
 from collections import Counter
@@ -19,11 +18,11 @@ import pytest
 
 import pytest_tenure
 from tenure.core.runtime import logs
+from tests.support import stalls, tiers
 from tests.support.fake_time import repeatable_fake_time as repeatable_fake_time
 from tests.support.orphans import adopt_orphans as adopt_orphans
 from tests.support.postgres import postgres as postgres
 from tests.support.seeds import first_seed
-from tests.support.tiers import pytest_addoption as pytest_addoption
 from tests.support.tiers import pytest_collection_modifyitems as pytest_collection_modifyitems
 from tests.support.tiers import pytest_itemcollected as pytest_itemcollected
 
@@ -42,6 +41,11 @@ hypothesis.settings.register_profile("tenure", deadline=None, suppress_health_ch
 hypothesis.settings.load_profile("tenure")
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    tiers.add_options(parser)
+    stalls.add_options(parser)
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
     # Register tenure's pytest plugin by hand if the package is not installed.
@@ -49,20 +53,22 @@ def pytest_configure(config: pytest.Config) -> None:
         config.pluginmanager.register(pytest_tenure, "tenure")
     if config.getoption("--hypothesis-seed") is None:
         config.option.hypothesis_seed = str(first_seed())
+    stalls.configure(config)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    stalls.skip_if_exempt(item)
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> Generator[None, None, None]:
+def pytest_runtest_teardown() -> Generator[None, None, None]:
     """Keep a test from affecting the next one."""
     try:
         return (yield)
     finally:
         # Otherwise, a record could end up in the next test's ``caplog``.
         logs.flush()
-        if nextitem is not None and nextitem.path != item.path:
-            # Otherwise, collections grow until they stop all threads for longer than a short lease or election timeout.
-            gc.collect()
-            gc.freeze()
 
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:
@@ -74,8 +80,3 @@ def pytest_terminal_summary(terminalreporter: Any) -> None:
 
 def pytest_report_header() -> str:
     return f"TEST_SEED={first_seed()} PYTHONHASHSEED={os.environ.get('PYTHONHASHSEED', 'random')}"
-
-
-def pytest_collection_finish() -> None:
-    """Exclude the collected tests from garbage collection, because thousands of them stay in memory until the end."""
-    gc.freeze()

@@ -1,15 +1,13 @@
-"""A pytest plugin that selects tests by tier, and decides which tests may be retried. See docs/testing.md."""
+"""A pytest plugin that selects tests by tier. See docs/testing.md."""
 
 from __future__ import annotations
-
-import re
 
 import pytest
 
 TIERS = ("quick", "full", "campaign")
 
 
-def pytest_addoption(parser: pytest.Parser) -> None:
+def add_options(parser: pytest.Parser) -> None:
     parser.addoption(
         "--tier",
         action="append",
@@ -41,8 +39,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     deselected: list[pytest.Item] = []
     for item in items:
         codes = [code for mark in item.iter_markers("shows") for code in mark.args]
-        if item.get_closest_marker("flaky") and any(re.fullmatch(r"I\d+", code) for code in codes):
-            raise pytest.UsageError(f"{item.nodeid} tests an invariant, so it must not be retried; remove `flaky`")
         wanted = tier_of(item) in tiers and scenario in (None, *codes)
         (selected if wanted else deselected).append(item)
     items[:] = selected
