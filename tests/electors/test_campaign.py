@@ -207,6 +207,29 @@ def test_leader_keeps_the_lease_much_longer_after_its_successor_failed(election:
     assert election.seconds_until(lambda: repaired.is_leader) >= 2 * BACKOFF_MAX - 5
 
 
+@pytest.mark.parametrize(("worst_slot", "delayed"), [(0, False), (1, True)])
+def test_leader_is_only_more_patient_after_a_failure_in_its_own_slot(
+    election: Election, worst_slot: int, delayed: bool
+) -> None:
+    def hold(node_id: str, slot: int) -> tenure.Lease:
+        lease = election.coordinator.acquire(NAME, max_leaders=2, node_id=node_id)
+        assert lease is not None
+        assert lease.slot == slot
+        return lease
+
+    healthy = hold("healthy", slot=0)
+    hold("displaced", slot=1).release(Outcome.COMPLETED)
+    hold("failing", slot=1).release(Outcome.FAILED)
+    healthy.release(Outcome.COMPLETED)
+    leaders = []
+    for slot in range(2):
+        leaders.append(election.start(3 if slot == worst_slot else 2, max_leaders=2, preempt_after=2))
+        assert leaders[slot].wait(20)
+    election.start(1, max_leaders=2)
+    waited_s = election.seconds_until(lambda: not leaders[worst_slot].is_leader)
+    assert (waited_s > BACKOFF_MAX) == delayed
+
+
 @pytest.mark.parametrize(
     ("earlier", "expected"),
     [

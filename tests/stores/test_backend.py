@@ -14,6 +14,7 @@ from typing import Any, cast
 import pytest
 
 import tenure
+from tenure.core.lease_state import local_deadline
 from tenure.errors import AuthenticationError, LossReason, ProtocolError
 from tenure.recipes import Migrated, MigrationGate
 from tenure.stores import Document, Seen, lookup
@@ -38,6 +39,21 @@ def test_acquire_survives_lost_response(coordinator: tenure.Coordinator, monkeyp
     lose_next_response(monkeypatch, "n/")
     lease = held(coordinator)
     assert [period.token for period in coordinator.lease_history("job")] == [lease.token]
+
+
+@pytest.mark.shows("I8")
+def test_renewed_deadline_counts_from_when_the_renewal_was_sent(
+    coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def respond_late(*args: Any) -> tuple[bool, Seen]:
+        answer = real_swap(*args)
+        time.sleep(0.2)
+        return answer
+
+    lease = held(coordinator, lease_time=10)
+    monkeypatch.setattr(MemoryStore, "swap", respond_late)
+    assert isinstance(lease.extend(20), Extended)
+    assert 10 < lease.remaining() < local_deadline(0.0, 20_000) - 0.2
 
 
 def test_grant_revoked_before_delivery_is_not_used(

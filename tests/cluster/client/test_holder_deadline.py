@@ -44,8 +44,37 @@ def test_deadline_counts_from_request_send_time() -> None:
     simulate(scenario)
 
 
+@pytest.mark.shows("I8")
+def test_a_renewed_deadline_counts_from_when_the_renewal_was_sent() -> None:
+    async def scenario(world: World) -> None:
+        lease = await world.aio.acquire("job", lease_time=10, auto_extend=True)
+        assert lease is not None
+        granted_until = world.now + lease.remaining()
+        world.cluster.once(Op.SESSION_RENEW, Fate(late_s=0.5))
+        await world.until(lambda: world.now + lease.remaining() > granted_until + 1)
+        (renewal,) = world.cluster.of(Op.SESSION_RENEW)
+        sent_at = renewal.at - world.cluster.delay_s
+        assert world.now + lease.remaining() == pytest.approx(local_end(sent_at, 10), abs=0.002)
+        await lease.release()
+
+    simulate(scenario)
+
+
+@pytest.mark.shows("I8")
+def test_an_extended_deadline_counts_from_when_the_extension_was_sent() -> None:
+    async def scenario(world: World) -> None:
+        lease = await world.aio.acquire("job", lease_time=10)
+        assert lease is not None
+        world.cluster.once(Op.EXTEND, Fate(late_s=0.5))
+        sent_at = world.now
+        assert isinstance(await lease.extend(20), Extended)
+        assert world.now + lease.remaining() == pytest.approx(local_end(sent_at, 20), abs=0.002)
+        await lease.release()
+
+    simulate(scenario)
+
+
 @pytest.mark.shows("A11")
-@pytest.mark.quick
 def test_a_repeated_reply_does_not_move_the_deadline() -> None:
     async def scenario(world: World) -> None:
         await connect_first(world)

@@ -18,7 +18,7 @@ from tests.simulation.group.world import World
 COMMAND_TIMEOUT_S = 3.0
 
 
-async def _recover(world: World) -> None:
+async def recover(world: World) -> None:
     """Run the command against one of the replicas."""
     world.note("recover")
     recovery = Recovery(world.admin.host.env(), TcpConnector([], NO_SECRETS), COMMAND_TIMEOUT_S)
@@ -29,7 +29,7 @@ async def _recover(world: World) -> None:
 async def _interrupted_recovery(world: World) -> None:
     """Stop the command at a random moment, or cut a survivor's power while the command changes its disk."""
     rng, machine = world.rng, world.rng.choice(world.voters() or world.machines)
-    command = asyncio.ensure_future(_recover(world))
+    command = asyncio.ensure_future(recover(world))
     if rng.random() < 0.5:
         machine.drive.trigger, machine.drive.fuse = "meta", rng.randrange(60)
     else:
@@ -85,7 +85,7 @@ async def partitioned_survivors(world: World) -> None:
     await world.sleep(1.0)
     for link in itertools.permutations(world.names(), 2):
         world.network.cut(*link)
-    await _recover(world)
+    await recover(world)
     new = world.leading_machine()
     for machine in [each for each in missing if each.host.name not in world.names()][: world.config.voters // 2]:
         world.network.cut(machine.host.name, new.host.name)
@@ -105,7 +105,7 @@ async def lost_majority(world: World) -> None:
     await world.sleep(0.3, 1.5)
     if rng.random() < 0.2:
         with suppress(UsageError):
-            await _recover(world)
+            await recover(world)
         world.require(len(groups) == 1, "a group with a quorum was recovered")
     missing = []
     if rng.random() < 0.6:
@@ -117,7 +117,7 @@ async def lost_majority(world: World) -> None:
         await _interrupted_recovery(world)
     if len(groups) == 1 or world.leader() is None:
         try:
-            await _recover(world)
+            await recover(world)
         except UsageError:
             world.require(len(groups) > 1, "the command refused to recover a group without a quorum")
     grants = world.counts["grants"]

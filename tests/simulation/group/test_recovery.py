@@ -1,0 +1,58 @@
+"""Scripted recoveries from states that random faults rarely produce."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import replace
+
+import pytest
+
+from tenure.cluster.storage import INDEX, TERM
+from tests.simulation.group.machine import Machine
+from tests.simulation.group.recovery import recover
+from tests.simulation.group.run import simulated
+from tests.simulation.group.world import World
+
+pytestmark = pytest.mark.quick
+
+
+def last_entry(machine: Machine) -> tuple[bytes, int, int]:
+    assert machine.replica is not None
+    return machine.replica.storage.journal[-1]
+
+
+def append_uncommitted_entries(world: World, leader: Machine) -> None:
+    """Cut the leader off from the other voters, and let it append copies of its last entry."""
+    for other in world.names():
+        world.network.cut(leader.host.name, other)
+        world.network.cut(other, leader.host.name)
+    (node,) = world.nodes([leader])
+    command, _, _ = last_entry(leader)
+    for _ in range(100):
+        node.raft.propose(command)
+
+
+@pytest.mark.shows("I9")
+def test_recovery_prefers_a_later_term_to_a_longer_log() -> None:
+    async def scenario(world: World) -> None:
+        world.config = replace(world.config, voters=5)
+        world.target = {5}
+        await world.form(spares=0)
+        deposed = world.leading_machine()
+        append_uncommitted_entries(world, deposed)
+        await world.expect("the leader steps down", lambda: world.nodes([deposed]) != [world.leader()], 10.0)
+        await world.admin.aio.records.put("confirmed", b"")
+        await world.sleep(0.2)
+        current = next(each for each in world.voters() if each not in (deposed, world.leading_machine()))
+        assert last_entry(deposed)[TERM] < last_entry(current)[TERM]
+        assert last_entry(deposed)[INDEX] > last_entry(current)[INDEX]
+
+        for machine in [each for each in world.machines if each not in (deposed, current)]:
+            world.destroy(machine)
+        await recover(world)
+
+        assert world.leading_machine() is current
+        assert await world.admin.aio.records.get("confirmed", timeout=30) is not None
+
+    with simulated(random.Random(0)) as world:
+        world.loop.run_until_complete(scenario(world))
