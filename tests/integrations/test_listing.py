@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import math
 import signal
 from collections.abc import Iterator
 from datetime import datetime, timedelta, timezone
+from typing import Any
 
 import pytest
 
 import tenure
+from tenure.core.backend import Write
 from tenure.integrations import _listing
 from tenure.integrations._listing import SchedulerEntry, SchedulerListing
+from tenure.jobs.storage.access import BackendAccess
 from tests.support import eventually
 from tests.support.losses import declare_restore
 
@@ -61,6 +65,21 @@ def test_run_request_from_before_lost_writes_is_skipped_but_later_one_runs(beat:
     beat.jobs.run_now("report")
     beat.settle()
     assert beat.sent == [1]
+
+
+def test_run_request_is_not_lost_if_the_backend_is_slow(beat: Beat, monkeypatch: pytest.MonkeyPatch) -> None:
+    real = BackendAccess._write
+
+    async def answer_after_two_seconds(storage: BackendAccess, write: Write) -> Any:
+        written = await real(storage, write)
+        if (storage._timeout or math.inf) < 2:
+            raise tenure.Indeterminate("no answer")
+        return written
+
+    monkeypatch.setattr(BackendAccess, "_write", answer_after_two_seconds)
+    beat.jobs.run_now("report")
+    beat.settle()
+    assert (beat.sent, beat.jobs.state("report").requested) == ([1], False)
 
 
 @pytest.mark.shows("L26")

@@ -188,7 +188,8 @@ class SchedulerListing:
 
     async def _write_cursor(self, name: str, cursor: Cursor) -> None:
         del self._cursors[name]
-        if not await self._storage.write(name, cursor):
+        # Use the coordinator's own timeout. If this write took effect after it had timed out, a request would be lost.
+        if not await JobStorage(self._coordinator.blocking).write(name, cursor):
             # The record was changed by a previous leader, or deleted when an operator removed the entry.
             self._times = None
             raise VersionConflictError(f"another process has changed the records of {name!r}", "they will be reloaded")
