@@ -5,6 +5,8 @@ each test uses its own lease names. Use ``-k client``, for example, to select on
 
 The ``needs`` mark lists the optional backend features that a test requires. A test without the mark also runs on a
 minimal backend that has none of them.
+
+A test in which a lease must first be valid and then expire uses ``tenure_fake`` instead, whose clock it controls.
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ import pytest
 import tenure
 from tests.contract.support_backend import PlainBackend, plain
 from tests.contract.support_forms import (
+    TIMEOUT_S,
     Asyncio,
     Blocking,
     Form,
@@ -65,7 +68,7 @@ def _embedded(directory: Path) -> Iterator[CoordinatorPair]:
 
 def _joiner(address: str, addresses: list[str], directory: Path) -> Any:
     data_dir = directory / address.replace(":", "-")
-    return lambda: tenure.join(address, addresses, data_dir=str(data_dir), durability="process")
+    return lambda: tenure.join(address, addresses, data_dir=str(data_dir), durability="process", timeout=TIMEOUT_S)
 
 
 @pytest.fixture(scope="session")
@@ -108,7 +111,7 @@ def pair(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
             made = CoordinatorPair(coordinator, coordinator)
         else:
             endpoints = _endpoints(kind, request)
-            one, other = (stack.enter_context(tenure.connect(endpoints)) for _ in range(2))
+            one, other = (stack.enter_context(tenure.connect(endpoints, timeout=TIMEOUT_S)) for _ in range(2))
             made = CoordinatorPair(one, other, endpoints)
         yield made
         made.one.close(limit=0)

@@ -8,8 +8,9 @@ import pytest
 
 from tenure import LeaseLostError
 from tenure.errors import LossReason
+from tenure.testing import FakeCoordinator
 from tests.contract.conftest import CoordinatorPair
-from tests.contract.support_forms import Asyncio, Form, Work, lost
+from tests.contract.support_forms import TIMEOUT_S, Asyncio, Form, Work, lost
 from tests.support import eventually
 
 # The CANCELLABLE forms can cancel a running action, whereas the UNSTOPPABLE forms have to wait for it. The blocking
@@ -64,7 +65,7 @@ def test_call_is_cancelled_even_if_action_ignores_cancellation(
     call = form.start(pair.one, name, work, result=result)
     work.wait_started()
     call.cancel()
-    assert "thread" in form.name or work.cancelled.wait(5)
+    assert "thread" in form.name or work.cancelled.wait(TIMEOUT_S)
     # The action is still running, so the lease is still held.
     assert not form.is_free(pair.other, name)
     work.finish("a value that nobody gets")
@@ -75,42 +76,57 @@ def test_call_is_cancelled_even_if_action_ignores_cancellation(
 
 @cancellable_forms
 @pytest.mark.shows("rule 7")
-def test_lost_lease_cancels_action(pair: CoordinatorPair, form: Form, name: str) -> None:
+@pytest.mark.quick
+def test_lost_lease_cancels_action(tenure_fake: FakeCoordinator, form: Form, name: str) -> None:
     work = Work()
-    call = form.start(pair.one, name, work, result=True, lease_time=0.4)
+    call = form.start(tenure_fake, name, work, result=True, lease_time=10)
+    work.wait_started()
+    tenure_fake.clock.advance(10)
     assert lost(call) == (None, None, work.lease.token, LossReason.EXPIRED)
     assert work.cancelled.is_set()
+    work = Work()
+    call = form.start(tenure_fake, name, work, lease_time=10)
+    work.wait_started()
+    tenure_fake.clock.advance(10)
     with pytest.raises(LeaseLostError, match=name):
-        form.run(pair.one, name, Work(), lease_time=0.4, wait_time=20)
+        call.result()
 
 
 @cancellable_forms
 @pytest.mark.shows("rule 7", "D4")
-def test_result_is_lease_lost_even_if_action_ignores_cancellation(pair: CoordinatorPair, form: Form, name: str) -> None:
+@pytest.mark.quick
+def test_result_is_lease_lost_even_if_action_ignores_cancellation(
+    tenure_fake: FakeCoordinator, form: Form, name: str
+) -> None:
     work = Work(ignore_cancel=True)
-    call = form.start(pair.one, name, work, result=True, lease_time=0.4)
+    call = form.start(tenure_fake, name, work, result=True, lease_time=10)
     work.wait_started()
-    assert work.cancelled.wait(5)
+    tenure_fake.clock.advance(10)
+    assert work.cancelled.wait(TIMEOUT_S)
     work.finish("late")
     assert lost(call) == ("late", None, work.lease.token, LossReason.EXPIRED)
 
 
 @cancellable_forms
 @pytest.mark.shows("rule 7")
-def test_on_lost_signal_does_not_cancel_action(pair: CoordinatorPair, form: Form, name: str) -> None:
+@pytest.mark.quick
+def test_on_lost_signal_does_not_cancel_action(tenure_fake: FakeCoordinator, form: Form, name: str) -> None:
     work = Work()
-    call = form.start(pair.one, name, work, result=True, lease_time=0.4, on_lost="signal")
+    call = form.start(tenure_fake, name, work, result=True, lease_time=10, on_lost="signal")
     work.wait_started()
-    eventually(work.lease.lost.is_set, what="the lease is lost")
+    tenure_fake.clock.advance(10)
     work.finish("late")
     assert lost(call) == ("late", None, work.lease.token, LossReason.EXPIRED)
     assert not work.cancelled.is_set()
 
 
 @pytest.mark.shows("rule 7")
-def test_lost_lease_cancels_leading_block(pair: CoordinatorPair, aio: Asyncio, name: str) -> None:
+@pytest.mark.quick
+def test_lost_lease_cancels_leading_block(tenure_fake: FakeCoordinator, aio: Asyncio, name: str) -> None:
     work = Work()
-    call = aio.start_leading(pair.one, name, work, lease_time=0.4)
+    call = aio.start_leading(tenure_fake, name, work, lease_time=10)
+    work.wait_started()
+    tenure_fake.clock.advance(10)
     with pytest.raises(LeaseLostError, match=name):
         call.result()
     assert work.cancelled.is_set()

@@ -11,6 +11,7 @@ import tenure
 import tenure.electors
 import tenure.types
 from tenure import Elected, ElectionOptions, Skipped
+from tenure.testing import FakeCoordinator
 from tests.contract.conftest import CoordinatorPair
 from tests.contract.support_forms import Call, Form, Work
 from tests.support import eventually
@@ -108,23 +109,23 @@ def test_client_with_lower_limit_is_skipped_until_enough_leaders_release(
     assert isinstance(ended(started(form, pair.other, name, max_leaders=1))[0], Elected)
 
 
-@pytest.mark.parametrize("pair", ["local", "client"], indirect=True)
-@pytest.mark.full
-def test_auto_extend_holds_every_slot_past_its_lease_time(pair: CoordinatorPair, form: Form, name: str) -> None:
-    runs = [started(form, pair.one, name, max_leaders=2, lease_time=0.8, auto_extend=True) for _ in range(2)]
-    # Without renewal, the waiter would get a slot after 0.8 s.
-    assert isinstance(form.run(pair.other, name, Work(), result=True, max_leaders=2, wait_time=1.1), Skipped)
+@pytest.mark.quick
+def test_auto_extend_holds_every_slot_past_its_lease_time(tenure_fake: FakeCoordinator, form: Form, name: str) -> None:
+    runs = [started(form, tenure_fake, name, max_leaders=2, lease_time=10, auto_extend=True) for _ in range(2)]
+    tenure_fake.clock.advance(30)
+    assert isinstance(form.run(tenure_fake, name, Work(), result=True, max_leaders=2, wait_time=0), Skipped)
     assert {work.lease.confidence for _, work in runs} == {"held"}
     assert all(isinstance(result, Elected) for result in ended(*runs))
 
 
 @pytest.mark.shows("F2", "rule 7")
-def test_losing_one_slot_does_not_affect_other_holders(pair: CoordinatorPair, form: Form, name: str) -> None:
-    kept = started(form, pair.one, name, max_leaders=2)
+@pytest.mark.quick
+def test_losing_one_slot_does_not_affect_other_holders(tenure_fake: FakeCoordinator, form: Form, name: str) -> None:
+    kept = started(form, tenure_fake, name, max_leaders=2)
     work = Work(ignore_cancel=True)
-    call = form.start(pair.one, name, work, result=True, max_leaders=2, lease_time=0.6)
+    call = form.start(tenure_fake, name, work, result=True, max_leaders=2, lease_time=10)
     work.wait_started()
-    eventually(work.lease.lost.is_set, what="the lease is lost")
+    tenure_fake.clock.advance(10)
     assert not kept[1].lease.lost.is_set()
     work.finish("late")
     lost = call.result()

@@ -12,6 +12,7 @@ import pytest
 import tenure
 from tenure import LeaderLatch, UsageError
 from tenure.electors import AsyncLeaderLatch
+from tenure.testing import FakeCoordinator
 from tests.contract.conftest import CoordinatorPair
 from tests.contract.support_forms import TIMEOUT_S, Form, LoopThread
 from tests.support import eventually
@@ -105,14 +106,14 @@ def test_second_latch_takes_over_when_leader_closes(pair: CoordinatorPair, make_
     assert one.do("wait", 0) is False
 
 
-@pytest.mark.parametrize("pair", ["local", "client"], indirect=True)
-def test_latch_renews_its_lease(pair: CoordinatorPair, make_latch: LatchFactory, name: str) -> None:
+@pytest.mark.quick
+def test_latch_renews_its_lease(tenure_fake: FakeCoordinator, make_latch: LatchFactory, name: str) -> None:
     log = CallbackLog()
-    latch = make_latch(pair.one, log, lease_time=1)
+    latch = make_latch(tenure_fake, log, lease_time=10)
     latch.do("start", name)
     assert latch.leads()
-    # Without renewal, the waiter would get the lease after 1 s.
-    assert pair.other.acquire(name, wait_time=1.2) is None
+    tenure_fake.clock.advance(30)
+    assert tenure_fake.acquire(name) is None
     assert latch.latch.is_leader
     assert log.calls == ["elected"]
 

@@ -5,16 +5,19 @@ from __future__ import annotations
 import logging
 import math
 import threading
+import time
 from datetime import timedelta
 from typing import Any
 
 import pytest
 
 from tenure import LeaseLostError, UsageError
+from tenure.testing import FakeCoordinator
 from tenure.types import Extended, NotHeld
 from tests.contract.conftest import CoordinatorPair
-from tests.contract.support_forms import Form
+from tests.contract.support_forms import TIMEOUT_S, Form
 from tests.support import eventually
+from tests.support.real_time import wait_for_renewal
 
 
 @pytest.mark.shows("B6")
@@ -49,26 +52,37 @@ def test_grants_are_limited_to_max_leaders(pair: CoordinatorPair, form: Form, na
         form.on(lease, "release")
 
 
+def logged_grants(caplog: pytest.LogCaptureFixture, name: str) -> list[str]:
+    """Return what follows the token in each log line about a grant."""
+    prefix = f"lease.granted name={name} slot=0 token="
+    lines = [record.getMessage() for record in caplog.records]
+    return [line.removeprefix(prefix).partition(" ")[2] for line in lines if line.startswith(prefix)]
+
+
 @pytest.mark.needs("fair_queue")
 def test_grant_log_names_previous_holder(
     pair: CoordinatorPair, form: Form, name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    def granted() -> list[str]:
-        prefix = f"lease.granted name={name} slot=0 token="
-        lines = [record.getMessage() for record in caplog.records]
-        return [line.removeprefix(prefix).partition(" ")[2] for line in lines if line.startswith(prefix)]
+    caplog.set_level(logging.INFO, "tenure")
+    first = form.acquire(pair.one, name, node_id="web-3")
+    second = form.start_call(pair.other, "acquire", name, wait_time=60)
+    eventually(lambda: pair.one.state(name, consistent=True).waiters, TIMEOUT_S, "the second client waits")
+    form.on(first, "release")
+    form.on(second.result(), "release")
+    eventually(lambda: logged_grants(caplog, name) == ["", "after=completed previous=web-3"], TIMEOUT_S)
 
-    with caplog.at_level(logging.INFO, "tenure"):
-        form.acquire(pair.one, name, lease_time=0.3, node_id="web-2:811")
-        second = form.acquire(pair.other, name, wait_time=10, node_id="web-3")
-        assert second is not None
-        release = threading.Timer(0.3, form.on, (second, "release"))
-        release.start()
-        third = form.acquire(pair.one, name, wait_time=10)
-        release.join()
-        form.on(third, "release")
-        expected = ["", "after=expired previous=web-2:811", "after=completed previous=web-3"]
-        eventually(lambda: granted() == expected, 5.0, "all three grants are logged")
+
+@pytest.mark.quick
+def test_grant_log_says_that_previous_lease_expired(
+    tenure_fake: FakeCoordinator, form: Form, name: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO, "tenure")
+    form.acquire(tenure_fake, name, lease_time=10, node_id="web-2:811")
+    second = form.start_call(tenure_fake, "acquire", name, wait_time=60)
+    eventually(lambda: tenure_fake.state(name).waiters, TIMEOUT_S, "the second client waits")
+    tenure_fake.clock.advance(11)
+    form.on(second.result(), "release")
+    eventually(lambda: logged_grants(caplog, name) == ["", "after=expired previous=web-2:811"], TIMEOUT_S)
 
 
 @pytest.mark.shows("I2")
@@ -125,19 +139,22 @@ def test_extend_rejects_invalid_lease_time(pair: CoordinatorPair, form: Form, na
 @pytest.mark.shows("I4")
 def test_expired_lease_is_lost_and_cannot_be_extended(pair: CoordinatorPair, form: Form, name: str) -> None:
     lease = form.acquire(pair.one, name, lease_time=0.3)
-    eventually(lease.lost.is_set, what="the lease is lost")
+    notified = threading.Event()
+    lease.lost.on_set(notified.set)
+    assert notified.wait(TIMEOUT_S)
     assert lease.confidence == "lost"
     assert lease.remaining() <= 0
     with pytest.raises(LeaseLostError, match=name):
         lease.check()
     assert form.on(lease, "extend", 30) == NotHeld()
-    eventually(lambda: form.is_free(pair.other, name), what="the lock is free")
+    eventually(lambda: form.is_free(pair.other, name), TIMEOUT_S, "the lock is free")
 
 
-@pytest.mark.shows("C1")
+@pytest.mark.shows("C1", "I8")
 def test_late_release_does_not_affect_successor(pair: CoordinatorPair, form: Form, name: str) -> None:
     late = form.acquire(pair.one, name, lease_time=0.3)
     successor = form.acquire(pair.other, name, wait_time=20)
+    assert late.lost.is_set()
     assert successor.token > late.token
     form.on(late, "release")
     assert not form.is_free(pair.one, name)
@@ -146,21 +163,22 @@ def test_late_release_does_not_affect_successor(pair: CoordinatorPair, form: For
 
 
 @pytest.mark.shows("C1")
-def test_auto_extend_holds_past_the_lease_time(pair: CoordinatorPair, form: Form, name: str) -> None:
-    lease = form.acquire(pair.one, name, lease_time=2, auto_extend=True)
-    # Without renewal, the waiter would get the lease after 2 s.
-    assert form.acquire(pair.other, name, wait_time=2.5) is None
-    eventually(lambda: lease.confidence == "held", what="no renewal is overdue")
+def test_auto_extend_moves_the_deadline_of_holder_and_backend(pair: CoordinatorPair, form: Form, name: str) -> None:
+    lease = form.acquire(pair.one, name, lease_time=10, auto_extend=True)
+    first_deadline = time.monotonic() + 10
+    wait_for_renewal(lease)
+    assert pair.other.state(name, consistent=True).leader.expires_in + time.monotonic() > first_deadline + 1
     lease.check()
     assert form.on(lease, "release") is True
     assert form.is_free(pair.other, name)
 
 
 def test_name_stays_occupied_for_min_lease_time(pair: CoordinatorPair, form: Form, name: str) -> None:
+    began = time.monotonic()
     lease = form.acquire(pair.one, name, lease_time=30, min_lease_time=0.8)
     assert form.on(lease, "release") is True
-    assert form.acquire(pair.other, name) is None
     successor = form.acquire(pair.other, name, wait_time=20)
+    assert time.monotonic() - began > 0.75
     assert successor.token > lease.token
     form.on(successor, "release")
 
@@ -215,8 +233,9 @@ def test_max_leaders_works_as_read_write_lock(pair: CoordinatorPair, form: Form,
 def test_lease_is_valid_after_waiting_longer_than_lease_time(pair: CoordinatorPair, form: Form, name: str) -> None:
     holder = form.acquire(pair.one, name, lease_time=0.9)
     lease = form.acquire(pair.other, name, wait_time=20, lease_time=0.5)
-    assert lease.confidence == "held"
-    assert 0.1 < lease.remaining() <= 0.5
+    # Counted from the request, the lease would have ended before that of the holder.
+    assert lease._state.deadline() > holder._state.deadline()
+    assert lease.remaining() <= 0.5
     assert lease.token > holder.token
     form.on(lease, "release")
 

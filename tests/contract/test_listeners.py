@@ -9,6 +9,7 @@ import pytest
 import tenure
 from tenure.observe import ElectionEvent, ElectionListener
 from tenure.observe.listeners import flush
+from tenure.testing import FakeCoordinator
 from tests.contract.conftest import FORMS, STRATEGIC_FORMS, CoordinatorPair
 from tests.contract.support_forms import Form, Work
 from tests.support import eventually
@@ -86,10 +87,12 @@ def test_contention_emits_skipped(pair: CoordinatorPair, form: Form, name: str) 
 
 @every_form
 @pytest.mark.shows("rule 7")
-def test_lost_event_arrives_before_action_finishes(pair: CoordinatorPair, form: Form, name: str) -> None:
+@pytest.mark.quick
+def test_lost_event_arrives_before_action_finishes(tenure_fake: FakeCoordinator, form: Form, name: str) -> None:
     listener, work = RecordingListener(), Work(ignore_cancel=True)
-    call = form.start(pair.one, name, work, result=True, listeners=[listener], lease_time=0.3)
+    call = form.start(tenure_fake, name, work, result=True, listeners=[listener], lease_time=10)
     work.wait_started()
+    tenure_fake.clock.advance(10)
     lost = events(name, work.lease, ("elected", "", None), ("lost", "expired", None))
     eventually(lambda: listener.received == lost, within_s=20, what="the event arrives while the action is running")
     assert not call.done

@@ -6,8 +6,9 @@ import pytest
 
 from tenure import Elected, NotLeaderError
 from tenure.recipes import Limit
-from tests.contract.conftest import FORMS, STRATEGIC_FORMS, CoordinatorPair, make_form
-from tests.contract.support_forms import Form, LoopThread, Work
+from tenure.testing import FakeCoordinator
+from tests.contract.conftest import FORMS, STRATEGIC_FORMS, CoordinatorPair
+from tests.contract.support_forms import Form, Work
 
 EVERY_FORM = [*FORMS, *STRATEGIC_FORMS]
 
@@ -25,25 +26,17 @@ def test_min_lease_time_keeps_name_occupied_after_lease_is_released(
     assert work.lease.confidence == "lost"
 
 
-@pytest.mark.parametrize("pair", ["local", "client"], indirect=True)
-def test_auto_extend_holds_past_the_lease_time_in_every_form(
-    pair: CoordinatorPair, loop_thread: LoopThread, name: str
-) -> None:
-    """The forms run concurrently because the test has to wait for longer than the lease time."""
-    forms = [make_form(each, loop_thread.loop) for each in EVERY_FORM]
-    works = [Work() for _ in forms]
-    calls = [
-        form.start(pair.one, f"{name}/{n}", work, result=True, lease_time=1, auto_extend=True)
-        for n, (form, work) in enumerate(zip(forms, works, strict=True))
-    ]
-    for work in works:
-        work.wait_started()
-    # Without renewal, the last lease would expire after 1 s and the others even earlier.
-    assert pair.other.acquire(f"{name}/{len(forms) - 1}", wait_time=1.4) is None
-    for work in works:
-        assert work.lease.confidence == "held"
-        work.finish()
-    assert all(isinstance(call.result(), Elected) for call in calls)
+@pytest.mark.quick
+@pytest.mark.parametrize("form", EVERY_FORM, indirect=True)
+def test_auto_extend_holds_past_the_lease_time(tenure_fake: FakeCoordinator, form: Form, name: str) -> None:
+    work = Work()
+    call = form.start(tenure_fake, name, work, result=True, lease_time=10, auto_extend=True)
+    work.wait_started()
+    tenure_fake.clock.advance(30)
+    assert tenure_fake.acquire(name) is None
+    assert work.lease.confidence == "held"
+    work.finish()
+    assert isinstance(call.result(), Elected)
 
 
 def test_rate_limit_is_shared_between_coordinators(pair: CoordinatorPair, name: str) -> None:

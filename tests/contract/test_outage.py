@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterator
 
 import pytest
@@ -10,7 +11,7 @@ import tenure
 from tenure import Indeterminate, Unavailable
 from tenure.types import LeaseEvent
 from tests.contract.conftest import FORMS, STRATEGIC_FORMS
-from tests.contract.support_forms import Form, Work
+from tests.contract.support_forms import TIMEOUT_S, Form, Work
 from tests.support import eventually
 from tests.support.nodes import NodeGroup, free_ports
 
@@ -21,6 +22,18 @@ every_form = pytest.mark.parametrize("form", [*FORMS, *STRATEGIC_FORMS], indirec
 def group(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeGroup]:
     with NodeGroup(tmp_path_factory.mktemp("outage")) as group:
         yield group
+
+
+@contextlib.contextmanager
+def majority_lost(group: NodeGroup, coordinator: tenure.Coordinator) -> Iterator[None]:
+    """Freeze the followers. The coordinator has a short timeout only meanwhile, when its calls are meant to fail."""
+    with contextlib.ExitStack() as stack, pytest.MonkeyPatch.context() as patch:
+        for node in group.followers():
+            node.pause()
+            stack.callback(node.resume)
+        patch.setattr(coordinator._backend, "timeout_s", 0.5)
+        yield
+    group.wait_ready()
 
 
 @pytest.mark.shows("rule 6")
@@ -36,12 +49,9 @@ def test_connect_to_closed_port_raises_unavailable() -> None:
 def test_lost_majority_raises_and_leaves_name_free(group: NodeGroup, form: Form, name: str) -> None:
     group.start()
     work = Work()
-    with tenure.connect(group.endpoints, timeout=1.0) as coordinator:
+    with tenure.connect(group.endpoints, timeout=TIMEOUT_S) as coordinator:
         assert form.is_free(coordinator, name)
-        frozen = group.followers()
-        for node in frozen:
-            node.pause()
-        try:
+        with majority_lost(group, coordinator):
             # The calls run concurrently because each one waits for its timeout. They use different names so that they
             # do not queue behind each other.
             asked = [(f"{name}/{each}/{wait_s}", each, wait_s) for each in (False, True) for wait_s in (0, 0.5)]
@@ -49,13 +59,11 @@ def test_lost_majority_raises_and_leaves_name_free(group: NodeGroup, form: Form,
             for call in calls:
                 with pytest.raises((Unavailable, Indeterminate)):
                     call.result()
-        finally:
-            for node in frozen:
-                node.resume()
-        group.wait_ready()
         # The timed-out requests are cancelled in the background, so they must not end up holding a lease.
         eventually(
-            lambda: all(form.is_free(coordinator, each[0]) for each in asked), within_s=10, what="the locks are free"
+            lambda: all(form.is_free(coordinator, each[0]) for each in asked),
+            within_s=TIMEOUT_S,
+            what="the locks are free",
         )
     assert work.calls == 0
 
@@ -63,21 +71,17 @@ def test_lost_majority_raises_and_leaves_name_free(group: NodeGroup, form: Form,
 @pytest.mark.shows("rule 6")
 def test_assert_leader_with_verify_fails_without_majority(group: NodeGroup, name: str) -> None:
     group.start()
-    with tenure.connect(group.endpoints, timeout=0.5) as coordinator, tenure.LeaderElector(coordinator).leading(name):
+    with (
+        tenure.connect(group.endpoints, timeout=TIMEOUT_S) as coordinator,
+        tenure.LeaderElector(coordinator).leading(name),
+    ):
         tenure.assert_leader(verify=True)
-        frozen = group.followers()
-        for node in frozen:
-            node.pause()
-        try:
+        with majority_lost(group, coordinator):
             # The local check still passes because the lease has not expired, but the Raft group cannot confirm it.
             tenure.assert_leader()
             with pytest.raises(Unavailable, match="verify"):
                 tenure.assert_leader(verify=True)
             tenure.assert_leader()
-        finally:
-            for node in frozen:
-                node.resume()
-        group.wait_ready()
 
 
 @pytest.mark.shows("A4")
@@ -85,8 +89,8 @@ def test_assert_leader_with_verify_fails_without_majority(group: NodeGroup, name
 def test_lease_survives_raft_leader_crash(group: NodeGroup, form: Form, name: str) -> None:
     group.start()
     work = Work()
-    with tenure.connect(group.endpoints) as coordinator:
-        call = form.start(coordinator, name, work, lease_time=8, auto_extend=True)
+    with tenure.connect(group.endpoints, timeout=TIMEOUT_S) as coordinator:
+        call = form.start(coordinator, name, work, lease_time=60, auto_extend=True)
         work.wait_started()
         group.leader().kill()
         # The run keeps its lease during and after the Raft election.
@@ -102,7 +106,7 @@ def test_lease_survives_raft_leader_crash(group: NodeGroup, form: Form, name: st
 @pytest.mark.shows("D9")
 def test_watch_misses_no_events_when_raft_leader_crashes(group: NodeGroup, name: str) -> None:
     group.start()
-    with tenure.connect(group.endpoints) as coordinator, coordinator.watch(name) as watch:
+    with tenure.connect(group.endpoints, timeout=TIMEOUT_S) as coordinator, coordinator.watch(name) as watch:
         events, tokens = [], []
         for _ in range(3):
             for _ in range(2):

@@ -8,9 +8,11 @@ import pytest
 
 from tenure import ActionFailed, Elected, LeaseLost, LeaseLostError, NotLeaderError, Skipped
 from tenure.errors import LossReason
+from tenure.testing import FakeCoordinator
 from tests.contract.conftest import FORMS, STRATEGIC_FORMS, CoordinatorPair
 from tests.contract.support_forms import Form, Work, lost
 from tests.support import eventually
+from tests.support.real_time import patient_holder_lookup as patient_holder_lookup
 
 pytestmark = pytest.mark.parametrize("form", [*FORMS, *STRATEGIC_FORMS], indirect=True)
 
@@ -54,6 +56,7 @@ def test_result_is_elected_when_action_returns_none(pair: CoordinatorPair, form:
 
 
 @pytest.mark.shows("rule 2")
+@pytest.mark.usefixtures("patient_holder_lookup")
 def test_contention_returns_none_without_raising(pair: CoordinatorPair, form: Form, name: str) -> None:
     holder, contender = Work(), Work()
     call = form.start(pair.one, name, holder, node_id="the-holder")
@@ -126,15 +129,15 @@ def test_lease_is_released_after_base_exception(pair: CoordinatorPair, form: For
 
 
 @pytest.mark.shows("rule 7")
-def test_expired_lease_returns_lease_lost_or_raises(pair: CoordinatorPair, form: Form, name: str) -> None:
-    # The two runs are concurrent because each has to wait for its lease to expire.
+@pytest.mark.quick
+def test_expired_lease_returns_lease_lost_or_raises(tenure_fake: FakeCoordinator, form: Form, name: str) -> None:
     work, plain, error = Work(ignore_cancel=True), Work(ignore_cancel=True), Broken("late")
-    call = form.start(pair.one, name, work, result=True, lease_time=0.4)
-    raising = form.start(pair.one, f"{name}/plain", plain, lease_time=0.4)
+    call = form.start(tenure_fake, name, work, result=True, lease_time=10)
+    raising = form.start(tenure_fake, f"{name}/plain", plain, lease_time=10)
     for each in (work, plain):
         each.wait_started()
-        eventually(each.lease.lost.is_set, what="the lease is lost")
-    eventually(lambda: form.is_free(pair.other, name), what="the lock is free")
+    tenure_fake.clock.advance(11)
+    assert form.is_free(tenure_fake, name)
     work.finish("late")
     assert lost(call) == ("late", None, work.lease.token, LossReason.EXPIRED)
     plain.fail(error)
@@ -144,18 +147,20 @@ def test_expired_lease_returns_lease_lost_or_raises(pair: CoordinatorPair, form:
 
 
 @pytest.mark.shows("rule 7", "I8")
-def test_holder_is_notified_before_successor_is_granted(pair: CoordinatorPair, form: Form, name: str) -> None:
+@pytest.mark.quick
+def test_holder_is_notified_before_successor_is_granted(tenure_fake: FakeCoordinator, form: Form, name: str) -> None:
     first, second = Work(ignore_cancel=True), Work()
-    running = form.start(pair.one, name, first, result=True, lease_time=0.4)
+    running = form.start(tenure_fake, name, first, result=True, lease_time=10)
     first.wait_started()
-    waiting = form.start(pair.other, name, second, wait_time=20)
-    second.wait_started()
+    waiting = form.start(tenure_fake, name, second, wait_time=3600, lease_time=3600)
+    while not second.started.wait(0.001):
+        tenure_fake.clock.advance(0.1)
     assert first.lease.lost.is_set()
     assert first.lease.confidence == "lost"
     # The late release of the first holder does not affect the second.
     first.finish()
     assert isinstance(running.result(), LeaseLost)
-    assert not form.is_free(pair.one, name)
+    assert not form.is_free(tenure_fake, name)
     assert second.lease.token > first.lease.token
     second.finish("mine")
     assert waiting.result() == "mine"
@@ -211,11 +216,12 @@ def test_leading_propagates_exception_and_releases(pair: CoordinatorPair, form: 
     assert form.is_free(pair.other, name)
 
 
-def test_leading_raises_if_lease_was_lost(pair: CoordinatorPair, form: Form, name: str) -> None:
+@pytest.mark.quick
+def test_leading_raises_if_lease_was_lost(tenure_fake: FakeCoordinator, form: Form, name: str) -> None:
     work = Work(ignore_cancel=True)
-    call = form.start_leading(pair.one, name, work, lease_time=0.4)
+    call = form.start_leading(tenure_fake, name, work, lease_time=10)
     work.wait_started()
-    eventually(work.lease.lost.is_set, what="the lease is lost")
+    tenure_fake.clock.advance(10)
     work.finish()
     with pytest.raises(LeaseLostError, match=name):
         call.result()

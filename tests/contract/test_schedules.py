@@ -87,6 +87,7 @@ def test_pause_run_now_and_resume_apply_to_all_processes(pair: CoordinatorPair, 
     paused = datetime.now(timezone.utc)
     # A run may have been starting when the schedule was paused.
     wait_five_periods()
+    eventually(lambda: pair.one.state(name, consistent=True).leader is None, 20)
     count = len(due)
     wait_five_periods()
     state = call(form, pair.one, "state", name)
@@ -95,7 +96,7 @@ def test_pause_run_now_and_resume_apply_to_all_processes(pair: CoordinatorPair, 
     assert {run.outcome for run in state.runs} == {"completed"}
 
     call(form, pair.other, "run_now", name)
-    eventually(lambda: len(due) > count, 20)
+    eventually(lambda: len(due) > count and pair.one.state(name, consistent=True).leader is None, 20)
     wait_five_periods()
     state = call(form, pair.other, "state", name)
     assert (len(due), state.paused, state.requested) == (count + 1, True, False)
@@ -103,7 +104,7 @@ def test_pause_run_now_and_resume_apply_to_all_processes(pair: CoordinatorPair, 
 
     resumed = datetime.now(timezone.utc)
     call(form, pair.one, "resume", name)
-    eventually(lambda: len([at for at in due if at > resumed]) >= 2, 20)
+    eventually(lambda: len([at for at in due if at > resumed]) >= 2, 60)
     for close in closers:
         close()
     # Exclude the manual run from the order check, because a time missed before the pause is caught up after that run.

@@ -10,6 +10,7 @@ import pytest
 
 import tenure
 from tenure.cluster.client.lease_history import HistoryListing
+from tenure.testing import FakeCoordinator
 from tenure.types import LeaseEvent, WatchGap
 from tests.contract.conftest import CoordinatorPair
 from tests.contract.support_forms import Form
@@ -57,11 +58,14 @@ def test_events_of_other_names_are_not_reported_as_a_gap(pair: CoordinatorPair, 
 def test_lease_history_lists_holders_and_end_reasons(pair: CoordinatorPair, form: Form, name: str) -> None:
     first = form.acquire(pair.one, name, node_id="host-a:1", metadata={"worker_version": "1.4.2"})
     form.on(first, "release")
-    form.acquire(pair.one, name, node_id="host-b:2", lease_time=0.3)
+    second = form.acquire(pair.one, name, node_id="host-b:2", lease_time=0.3)
     # A longer name with the same prefix must not appear in the history.
     form.acquire(pair.one, f"{name}/other")
     third = form.acquire(pair.other, name, node_id="host-c:3", wait_time=STEP_S)
-    held, expired, released = form.call(pair.one, "lease_history", name)
+    # The short lease is granted again if it expires before its grant is delivered.
+    held, expired, *undelivered, released = form.call(pair.one, "lease_history", name)
+    assert {period.node_id for period in undelivered} <= {"host-b:2"}
+    assert expired.token == second.token
     assert [(period.node_id, period.over, period.end, period.reason) for period in (released, expired, held)] == [
         ("host-a:1", True, "released", "completed"),
         ("host-b:2", True, "expired", ""),
@@ -89,14 +93,15 @@ def test_sequence_numbers_match_across_clients_and_allow_resuming(pair: Coordina
     assert next_events(form, again, 3) == seen[3:]
 
 
-@pytest.mark.parametrize("pair", ["local", "client"], indirect=True)
 @pytest.mark.shows("D9")
-def test_expired_and_vacated_events_include_lease_name(pair: CoordinatorPair, form: Form, name: str) -> None:
-    watch = form.call(pair.one, "watch", name, extended=True)
-    form.acquire(pair.one, f"{name}/over", lease_time=0.2)
-    kept = form.acquire(pair.one, f"{name}/kept", lease_time=20, min_lease_time=0.3)
+@pytest.mark.quick
+def test_expired_and_vacated_events_include_lease_name(tenure_fake: FakeCoordinator, form: Form, name: str) -> None:
+    watch = form.call(tenure_fake, "watch", name, extended=True)
+    form.acquire(tenure_fake, f"{name}/over", lease_time=2)
+    kept = form.acquire(tenure_fake, f"{name}/kept", lease_time=20, min_lease_time=3)
     form.on(kept, "extend", 30)
     form.on(kept, "release")
+    tenure_fake.clock.advance(5)
     seen = next_events(form, watch, 6)
     # The Raft leader reports an expiry when it sweeps expired leases, which it does once a second when it is idle.
     assert sorted((event.name.rpartition("/")[2], event.kind) for event in seen) == [

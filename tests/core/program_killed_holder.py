@@ -16,7 +16,7 @@ from collections.abc import Callable
 
 import tenure
 
-WORK_S = 1.0
+WORK_S = 100.0
 
 
 def fork(work: Callable[[], object]) -> int:
@@ -112,7 +112,7 @@ def hold(endpoints: str, start: str, renewed: bool = False) -> None:
     assert lease is not None
     sys.stdout.write(f"{os.getpid()} {STARTS[start]()}\n")
     sys.stdout.flush()
-    time.sleep(100.0)
+    time.sleep(WORK_S)
 
 
 def fork_holders(endpoints: str) -> None:

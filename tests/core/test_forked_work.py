@@ -19,14 +19,14 @@ def test_child_forked_in_worker_thread_keeps_its_exit_status() -> None:
             if form not in statuses:
                 if (child := os.fork()) == 0:
                     import signal
-                    signal.alarm(2)
+                    signal.alarm(20)
                     sys.exit(3)
                 statuses[form] = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
 
         with tenure.scheduled(coordinator, "a", every=0.1)(lambda due: job("schedule")):
-            eventually(lambda: "schedule" in statuses)
+            eventually(lambda: "schedule" in statuses, 30)
         with tenure.recipes.Supervisor(coordinator, lambda: ["supervisor"], job):
-            eventually(lambda: "supervisor" in statuses)
+            eventually(lambda: "supervisor" in statuses, 30)
         tenure.LeaderLatch(coordinator, on_elected=lambda lease: job("callback")).run("b", job, "latch")
         tenure.electors.ThreadLeaderElector(coordinator).run_if_leader("c", job, "thread").result()
         print(list(statuses.values()))
@@ -50,7 +50,7 @@ def test_forked_child_can_close_but_not_serve_parents_services() -> None:
             latch.start("b")
             latch.wait()
             if (child := ctypes.PyDLL(None).fork()) == 0:
-                signal.alarm(3)
+                signal.alarm(20)
                 for thing in (schedule, supervisor, latch):
                     try:
                         tenure.serve(thing)
@@ -84,7 +84,6 @@ def test_aio_serve_handles_signal_delivered_to_another_thread() -> None:
 
         asyncio.run(main())
         """,
-        within_s=5.0,
     )
     assert status == 0, err
 
@@ -96,7 +95,7 @@ def test_child_cannot_serve_a_job_that_its_parent_started() -> None:
         warnings.simplefilter("ignore", DeprecationWarning)
         with tenure.job(tenure.local(), "a")(print) as job:
             if (child := os.fork()) == 0:
-                signal.alarm(3)
+                signal.alarm(20)
                 try:
                     tenure.serve(job)
                 except UsageError as error:

@@ -127,5 +127,5 @@ def test_close_timeout_unblocks_concurrent_close(monkeypatch: pytest.MonkeyPatch
     # Block the I/O thread, so that it only sees the second ``close`` after that call has timed out.
     raft_of(opened).dispatcher.post(time.sleep, 0.3)
     opened.close(limit=0.2)
-    patient.join(3)
+    patient.join(WITHIN_S)
     assert not patient.is_alive()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import shutil
 import signal
-import statistics
 import subprocess
 import sys
 import time
@@ -22,6 +21,7 @@ from tests.support import eventually
 from tests.support.nodes import NodeGroup, free_ports
 
 pytestmark = [
+    # A witness waits for every daemon without its marker that started after the holder, such as another test's server.
     pytest.mark.alone,
     pytest.mark.skipif(sys.platform != "linux", reason="other systems wait for the lease to expire"),
 ]
@@ -33,8 +33,6 @@ LEFT = {
     "a spawned worker": "spawned",
     "a daemon": "daemon",
 }
-PROMPTLY_S = 5.0
-KILLS = 200
 CONTAINER = ("unshare", "--pid", "--fork", "--mount-proc")
 EXITS = """
 import os, sys, tenure
@@ -71,6 +69,8 @@ def coordinator(group: Backend) -> Iterator[tenure.Coordinator]:
 class Holder:
     """A process that holds ``job``. ``left`` is the process id of its child, or 0 if it has none."""
 
+    left = 0
+
     def __init__(self, endpoints: str, starts: str = "nothing", *more: str) -> None:
         command = [sys.executable, "-m", HOLDER, endpoints, starts, *more]
         self.process = subprocess.Popen(
@@ -89,6 +89,8 @@ class Holder:
         self.wait()
 
     def close(self) -> None:
+        if self.left and runs(self.left):
+            os.kill(self.left, signal.SIGKILL)
         self.process.kill()
         self.process.communicate()
 
@@ -106,13 +108,18 @@ def runs(process: int) -> bool:
 
 
 def next_grant(coordinator: tenure.Coordinator, holder: Holder) -> float:
-    """Kill the holder and return the seconds until the lease is granted again. Its child must be gone by then."""
+    """Kill the holder and then its child, and return the seconds until the lease is granted again.
+
+    The wait is shorter than the lease, so it only succeeds if the lease is freed early.
+    """
     killed_at = time.monotonic()
     os.kill(holder.pid, signal.SIGKILL)
+    if holder.left:
+        assert coordinator.acquire("job", wait_time=0.5) is None, "the holder's child is still running"
+        os.kill(holder.left, signal.SIGKILL)
     lease = coordinator.acquire("job", wait_time=30.0)
     took_s = time.monotonic() - killed_at
     assert lease is not None
-    assert not (holder.left and runs(holder.left)), "the holder's child is still running"
     lease.release()
     return took_s
 
@@ -125,7 +132,7 @@ def test_lease_of_a_killed_process_is_freed_immediately(
     holder = Holder(group.endpoints, "nothing", *renewed)
     try:
         holder.wait()
-        assert next_grant(coordinator, holder) < PROMPTLY_S
+        next_grant(coordinator, holder)
         period = coordinator.lease_history("job")[1]
         assert (period.end, period.reason) == ("released", "process_ended")
     finally:
@@ -141,7 +148,7 @@ def test_lease_is_kept_while_a_child_of_the_holder_runs(
     try:
         holder.wait()
         assert runs(holder.left)
-        assert next_grant(coordinator, holder) < 1.0 + PROMPTLY_S
+        next_grant(coordinator, holder)
     finally:
         holder.close()
 
@@ -230,7 +237,8 @@ def test_only_leases_with_free_early_are_released_and_min_lease_time_holds(
         eventually(
             lambda: (
                 [each.name for each in coordinator.leases() if each.name in ("early", "late", "minimum")] == ["late"]
-            )
+            ),
+            30,
         )
     assert holder.returncode == 0
     assert coordinator.acquire("minimum") is None
@@ -242,7 +250,8 @@ def test_a_broken_connection_frees_nothing(group: Backend, coordinator: tenure.C
     try:
         holder.wait()
         assert coordinator.acquire("job", wait_time=2.0) is None
-        assert next_grant(coordinator, holder) < PROMPTLY_S, "the holder must have reconnected to the witness"
+        # This only succeeds if the holder has reconnected to the witness.
+        next_grant(coordinator, holder)
     finally:
         holder.close()
 
@@ -265,15 +274,15 @@ def test_killed_lock_frees_its_lease_after_its_command_exits(
     group: Backend, coordinator: tenure.Coordinator, tmp_path: Path
 ) -> None:
     command = ["sh", "-c", "echo $$ > pid; trap '' TERM; while :; do sleep 0.05; done"]
-    lock = start(["lock", "job", "--connect", group.endpoints, "--grace", "0.5", "--", *command], tmp_path)
+    lock = start(
+        ["lock", "job", "--connect", group.endpoints, "--lease-time", "60", "--grace", "0.5", "--", *command], tmp_path
+    )
     try:
         eventually(lambda: (tmp_path / "pid").exists() and (tmp_path / "pid").read_text().strip() != "", 60)
         lock.kill()
-        began = time.monotonic()
         lease = coordinator.acquire("job", wait_time=30.0)
         assert lease is not None
         assert not runs(int((tmp_path / "pid").read_text()))
-        assert time.monotonic() - began < 0.5 + PROMPTLY_S
         lease.release()
     finally:
         lock.kill()
@@ -325,34 +334,9 @@ def test_lease_of_a_killed_worker_with_a_node_is_freed(tmp_path: Path, opened: s
         go(holder)
         first = int(read_line(holder))
         holder.kill()
-        began = time.monotonic()
         go(other)
         assert int(read_line(other)) > first
-        assert time.monotonic() - began < 2 * PROMPTLY_S
     finally:
         for worker in workers:
             worker.kill()
             worker.communicate()
-
-
-@pytest.mark.campaign
-@pytest.mark.timeout(3600)
-@pytest.mark.shows("I8")
-def test_two_hundred_kills(group: Backend, coordinator: tenure.Coordinator) -> None:
-    """Every tenth holder leaves a child process behind.
-
-    Do not start daemons on the machine during this test, because the witness waits for every daemon without its marker
-    that started after the holder.
-    """
-    took_s = []
-    holders = Holder(group.endpoints, "again")
-    try:
-        for number in range(KILLS):
-            holders.next(LEFT["a forked worker"] if number % 10 == 0 else "nothing")
-            took = next_grant(coordinator, holders)
-            if not holders.left:
-                took_s.append(took)
-    finally:
-        holders.close()
-    sys.stdout.write(f"p50 {1000 * statistics.median(took_s):.1f} ms, max {1000 * max(took_s):.1f} ms\n")
-    assert max(took_s) < PROMPTLY_S

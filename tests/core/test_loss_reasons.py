@@ -25,21 +25,13 @@ from tenure.observe.metrics import MemoryMetrics
 from tenure.testing import FakeCoordinator
 from tests.support import eventually
 from tests.support.nodes import NodeGroup
-
-LEASE_S = 1.5
+from tests.support.real_time import expire_now
 
 
 @pytest.fixture
 def group(tmp_path: Path) -> Iterator[NodeGroup]:
     with NodeGroup(tmp_path, size=1) as group:
         yield group
-
-
-def lost_lease(coordinator: tenure.Coordinator, *, auto_extend: bool = True) -> tenure.Lease:
-    lease = coordinator.acquire("job", lease_time=LEASE_S, auto_extend=auto_extend)
-    assert lease is not None
-    assert (lease.lost.reason, lease.lost.detail) == (None, "")
-    return lease
 
 
 class Losses(ElectionListener):
@@ -50,7 +42,9 @@ class Losses(ElectionListener):
         self.events.append(event)
 
 
-def test_killed_node_gives_same_loss_reason_in_every_report(group: NodeGroup, caplog: pytest.LogCaptureFixture) -> None:
+def test_outage_gives_same_loss_reason_in_every_report(
+    tenure_fake: FakeCoordinator, caplog: pytest.LogCaptureFixture
+) -> None:
     listener, metrics, sink = Losses(), MemoryMetrics(), MemorySink()
     leases: list[tenure.Lease] = []
 
@@ -58,44 +52,55 @@ def test_killed_node_gives_same_loss_reason_in_every_report(group: NodeGroup, ca
         lease = tenure.assert_leader()
         assert isinstance(lease, tenure.Lease)
         leases.append(lease)
-        group.nodes[0].kill()
-        assert lease.lost.wait(20)
+        with tenure_fake.outage():
+            tenure_fake.clock.advance(10)
 
-    with tenure.connect(group.endpoints, timeout=1) as coordinator, History(sink) as history:
-        options = ElectionOptions(lease_time=LEASE_S, auto_extend=True)
-        elector = tenure.LeaderElector(coordinator, options, listeners=[listener], history=history, metrics=metrics)
+    with History(sink) as history:
+        options = ElectionOptions(lease_time=10, auto_extend=True)
+        elector = tenure.LeaderElector(tenure_fake, options, listeners=[listener], history=history, metrics=metrics)
         with caplog.at_level(logging.WARNING):
             result = elector.run_if_leader_result("job", work)
         assert flush(20)
     assert isinstance(result, tenure.LeaseLost)
     lost = leases[0].lost
     assert lost.reason is LossReason.UNREACHABLE
-    known = rf"last renewed [12]\.\d s ago; {group.endpoints}: (Connection refused|Connect call failed).*"
-    assert re.fullmatch(known, lost.detail), lost.detail
+    assert re.fullmatch(r"last renewed 9\.\d s ago; .*simulated outage.*", lost.detail), lost.detail
     assert (result.reason, result.detail) == (lost.reason, lost.detail)
     assert [(event.reason, event.detail) for event in listener.events] == [(lost.reason, lost.detail)]
     assert metrics.counted("lost", reason="unreachable") == 1
     assert [(run.status, run.reason, run.message) for run in sink.runs()] == [("lost", "unreachable", lost.detail)]
-    assert f"lease_time={LEASE_S:g} reason=unreachable: {lost.detail}" in caplog.text
+    assert f"lease_time=10 reason=unreachable: {lost.detail}" in caplog.text
     with pytest.raises(tenure.LeaseLostError, match=re.escape(lost.detail)) as caught:
         leases[0].check()
     assert caught.value.reason is LossReason.UNREACHABLE
     assert pickle.loads(pickle.dumps(caught.value)).reason is LossReason.UNREACHABLE
 
 
-def test_loss_detail_names_unresponsive_node(group: NodeGroup) -> None:
-    with tenure.connect(group.endpoints, timeout=1) as coordinator:
-        lease = lost_lease(coordinator)
-        group.nodes[0].pause()
-        assert lease.lost.wait(20)
+@pytest.mark.parametrize(
+    ("fault", "problem"), [("kill", ": (Connection refused|Connect call failed)"), ("pause", " did not respond")]
+)
+def test_loss_detail_names_the_node_and_its_problem(
+    group: NodeGroup, monkeypatch: pytest.MonkeyPatch, fault: str, problem: str
+) -> None:
+    with tenure.connect(group.endpoints) as coordinator:
+        lease = coordinator.acquire("job", lease_time=60, auto_extend=True)
+        assert lease is not None
+        assert (lease.lost.reason, lease.lost.detail) == (None, "")
+        loop = coordinator._backend.loop
+        # A pause of this process would take precedence as the reason.
+        monkeypatch.setattr(type(loop), "paused_s", lambda _: 0.0)
+        getattr(group.nodes[0], fault)()
+        eventually(lambda: re.search(group.endpoints + problem, loop.error()), 30, "the client notices")
+        expire_now(lease)
         assert lease.lost.reason is LossReason.UNREACHABLE
-        assert f"{group.endpoints} did not respond" in lease.lost.detail
+        assert re.search(group.endpoints + problem, lease.lost.detail)
         coordinator.close(limit=0)
 
 
-def test_lease_without_auto_extend_is_reported_as_expired(tenure_local: tenure.Coordinator) -> None:
-    lease = lost_lease(tenure_local, auto_extend=False)
-    assert lease.lost.wait(20)
+def test_lease_without_auto_extend_is_reported_as_expired(tenure_fake: FakeCoordinator) -> None:
+    lease = tenure_fake.acquire("job", lease_time=1.5)
+    assert lease is not None
+    tenure_fake.clock.advance(2)
     assert lease.lost.reason is LossReason.EXPIRED
     assert lease.lost.detail == "last renewed 1.5 s ago, without auto_extend"
 
@@ -134,11 +139,11 @@ def test_paused_process_reports_pause_as_reason(group: NodeGroup) -> None:
         stopped = time.monotonic()
         holder.stdin.write("go\n")
         holder.stdin.flush()
-        eventually(lambda: time.monotonic() > stopped + 2.5)
+        eventually(lambda: time.monotonic() > stopped + 2.5, 30)
         os.kill(holder.pid, signal.SIGCONT)
         output = holder.stdout.readline()
         assert output.startswith("<LossReason.PAUSED: 'paused'> last renewed "), output
-        assert "this process was paused for 2." in output
+        assert "this process was paused for " in output
 
 
 FORKED = """

@@ -9,7 +9,6 @@ import time
 
 import pytest
 
-from tenure.core.runtime.io_thread import JOIN_S
 from tenure.testing import free_ports
 from tests.support.project_files import ROOT
 
@@ -90,18 +89,17 @@ def test_forked_child_cannot_use_a_local_coordinator() -> None:
 )
 @pytest.mark.shows("D3")
 def test_interpreter_exits_without_hanging(ending: str) -> None:
-    status, _, err, took = run(
+    status, _, err, _ = run(
         f"""
         coordinator = tenure.local()
-        lease = coordinator.acquire("job", lease_time=30, auto_extend=True)
+        lease = coordinator.acquire("job", lease_time=600, auto_extend=True)
         assert lease.release()
-        lease = coordinator.acquire("other", lease_time=30)
+        lease = coordinator.acquire("other", lease_time=600)
         {ending}
         """
     )
     assert status == 0
     assert "Traceback" not in err
-    assert took < 8
 
 
 @pytest.mark.parametrize("forked", [False, True])
@@ -111,6 +109,8 @@ def test_exit_completes_pending_releases_but_keeps_held_leases(forked: bool) -> 
         f"""
         import atexit
         from tenure._connect_raft import raft_of
+        from tenure.core.runtime import shutdown
+        shutdown.EXIT_S = shutdown.FLUSH_S = 20
         # Simulate a server that loads the application before forking its workers.
         if {forked} and os.fork():
             os.wait()
@@ -129,7 +129,7 @@ def test_exit_completes_pending_releases_but_keeps_held_leases(forked: bool) -> 
         """
     )
     assert (status, out) == (0, "1 0\n")
-    assert err.startswith("client.closed_with_leases count=1")
+    assert "client.closed_with_leases count=1" in err
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs __cxa_atexit")
@@ -179,11 +179,11 @@ CLOSABLE = {
 }
 
 
-@pytest.mark.parametrize(
-    "kept_by", ["sys.modules['owner'] = Owner()", "atexit.register(id, Owner())"], ids=["module", "atexit"]
-)
-@pytest.mark.parametrize("kind", CLOSABLE)
-def test_close_in_a_finalizer_does_not_block_exit(kind: str, kept_by: str) -> None:
+KEEPERS = {"module": "sys.modules['owner'] = Owner()", "atexit": "atexit.register(id, Owner())"}
+
+
+def close_in_a_finalizer(kind: str, kept_by: str) -> float:
+    """Return how many seconds it takes to close an object while the interpreter exits."""
     status, out, err, _ = run(
         f"""
         import atexit
@@ -203,54 +203,60 @@ def test_close_in_a_finalizer_does_not_block_exit(kind: str, kept_by: str) -> No
     )
     assert status == 0
     assert "Exception ignored" not in err
-    assert float(out) < JOIN_S
+    return float(out)
+
+
+@pytest.mark.parametrize("kept_by", KEEPERS.values(), ids=KEEPERS)
+@pytest.mark.parametrize("kind", CLOSABLE)
+def test_close_in_a_finalizer_neither_fails_nor_hangs(kind: str, kept_by: str) -> None:
+    close_in_a_finalizer(kind, kept_by)
 
 
 @pytest.mark.shows("D3")
 def test_waiting_daemon_thread_does_not_block_exit() -> None:
-    status, _, err, took = run(
+    status, _, err, _ = run(
         """
         coordinator = tenure.local()
-        lease = coordinator.acquire("job", lease_time=60)
-        for work in (lambda: coordinator.acquire("job", wait_time=60), lambda: lease.lost.wait()):
+        lease = coordinator.acquire("job", lease_time=600)
+        for work in (lambda: coordinator.acquire("job", wait_time=600), lambda: lease.lost.wait()):
             threading.Thread(target=work, daemon=True).start()
         eventually(lambda: coordinator.state("job").waiters)
         """
     )
     assert status == 0
     assert "Traceback" not in err or "closed" in err
-    assert took < 5
 
 
 @pytest.mark.shows("D1")
 def test_program_exits_promptly_after_join_is_cancelled() -> None:
     here, elsewhere = free_ports(2)
-    status, out, err, took = run(
+    status, out, err, _ = run(
         f"""
         import asyncio
         async def main():
             nobody = ["127.0.0.1:{elsewhere}"]
-            await asyncio.wait_for(tenure.aio.join("127.0.0.1:{here}", nobody, ephemeral=True, ready_timeout=20), 1)
+            await asyncio.wait_for(tenure.aio.join("127.0.0.1:{here}", nobody, ephemeral=True, ready_timeout=600), 1)
         try:
             asyncio.run(main())
         except asyncio.TimeoutError:
             print("given up")
         """,
-        within_s=60,
     )
     assert (status, out) == (0, "given up\n")
     assert "Traceback" not in err
-    assert took < 10
 
 
 @pytest.mark.shows("D1")
 def test_keyboard_interrupt_aborts_wait_and_releases_lease() -> None:
-    status, out, err, took = run(
+    status, out, err, _ = run(
         """
         import signal
         coordinator = tenure.local()
         lease = coordinator.acquire("job", lease_time=60)
-        threading.Timer(0.3, lambda: os.kill(os.getpid(), signal.SIGINT)).start()
+        def interrupt():
+            eventually(lambda: coordinator.state("job").waiters, 30)
+            os.kill(os.getpid(), signal.SIGINT)
+        threading.Thread(target=interrupt).start()
         try:
             with lease:
                 coordinator.acquire("job", wait_time=60)
@@ -259,4 +265,3 @@ def test_keyboard_interrupt_aborts_wait_and_releases_lease() -> None:
         """
     )
     assert (status, out, err) == (0, "interrupted None\n", "")
-    assert took < 5

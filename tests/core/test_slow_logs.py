@@ -79,7 +79,7 @@ def test_slow_log_configuration_does_not_delay_loss_notification() -> None:
         with logging._lock:  # type: ignore[attr-defined]
             worker = threading.Thread(target=lambda: work(coordinator, lost), daemon=True)
             worker.start()
-            worker.join(5)
+            worker.join(WITHIN_S)
             assert not worker.is_alive()
         assert lost.is_set()
 
@@ -173,10 +173,11 @@ def test_queued_log_records_are_flushed_at_exit() -> None:
         import logging
         from tenure.core.runtime import logs
         logging.basicConfig(level=logging.INFO, stream=sys.stdout, format="%(message).14s")
+        logs.flush.__defaults__ = (20,)  # The limit for the flush at exit.
         def once():
             tenure.local().acquire("job").release()
         once()
-        assert logs.flush()
+        assert logs.flush(20)
         if os.fork():
             os.wait()
         else:

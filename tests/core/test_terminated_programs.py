@@ -87,7 +87,7 @@ def test_term_ends_a_program_that_waits_in_a_database_driver(group: NodeGroup, p
         cursor = psycopg2.connect(sys.argv[2]).cursor()
         with tenure.connect(sys.argv[1]).acquire("driver", auto_extend=True):
             print("begun", flush=True)
-            cursor.execute("SELECT pg_sleep(25)")
+            cursor.execute("SELECT pg_sleep(60)")
         """
     psycopg2 = pytest.importorskip("psycopg2")
     with (
@@ -99,7 +99,7 @@ def test_term_ends_a_program_that_waits_in_a_database_driver(group: NodeGroup, p
             lambda: cursor.execute("SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'") or cursor.fetchall()
         )
         process.terminate()
-        assert process.wait(5) == -signal.SIGTERM
+        assert process.wait(20) == -signal.SIGTERM
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")

@@ -15,6 +15,7 @@ from typing import Any
 
 import tenure
 import tenure.electors
+from tenure.electors import background
 
 
 def emit(word: str) -> None:
@@ -22,11 +23,13 @@ def emit(word: str) -> None:
     sys.stdout.flush()
 
 
+begun = threading.Event()
 leaving = threading.Event()
 
 
 def work() -> None:
     emit("begun")
+    begun.set()
     leaving.wait()
     time.sleep(float(sys.argv[4]))
     emit("ended")
@@ -58,15 +61,17 @@ def latch(coordinator: tenure.Coordinator) -> None:
 
 
 def main() -> None:
+    if float(sys.argv[4]) < background.EXIT_S:
+        # Work that is meant to finish must also finish if this process is paused.
+        vars(background)["EXIT_S"] = 20.0
     coordinator = tenure.connect(sys.argv[1])
     if sys.argv[3] == "latch":
         latch(coordinator)
         return
     kind, action = FORMS[sys.argv[3]]
-    elector = kind(coordinator, tenure.ElectionOptions(wait_time=60, lease_time=3, auto_extend=True))
+    elector = kind(coordinator, tenure.ElectionOptions(wait_time=60, lease_time=10, auto_extend=True))
     elector.run_if_leader(sys.argv[2], action)
-    while coordinator.state(sys.argv[2]).leader is None:
-        time.sleep(0.01)
+    begun.wait()
     elector.run_if_leader(sys.argv[2], action)
     while not coordinator.state(sys.argv[2]).waiters:
         time.sleep(0.01)

@@ -9,14 +9,17 @@ from pathlib import Path
 import pytest
 
 import tenure
+from tenure.testing import FakeCoordinator
 from tests.support import eventually
 
 pytestmark = pytest.mark.shows("J5")
 
+OPTIONS = tenure.ElectionOptions(lease_time=30.0, auto_extend=True, free_early=False)
 
-@pytest.fixture(autouse=True, params=["local", "store"])
+
+@pytest.fixture(params=["local", "store"])
 def backend(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Run each test on the local coordinator and on a SQLite store."""
+    """Run a test on the local coordinator and on a SQLite store."""
 
     def connect() -> tenure.Coordinator:
         return tenure.connect(f"sqlite:///{tmp_path}/tenure.db")
@@ -26,28 +29,38 @@ def backend(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.
         monkeypatch.setattr(tenure.aio, "local", lambda: connect().aio)
 
 
-def test_interrupted_work_keeps_lease_until_it_expires() -> None:
-    options = tenure.ElectionOptions(lease_time=1.0, auto_extend=True, free_early=False)
-    with tenure.local() as coordinator:
-        # Renewing this second lease must not keep the lease on "job" alive.
-        other = coordinator.acquire("other", lease_time=1.0, auto_extend=True)
-        assert other is not None
-        with other:
-            with pytest.raises(KeyboardInterrupt), tenure.LeaderElector(coordinator, options).leading("job"):
-                raise KeyboardInterrupt
-            assert coordinator.acquire("job") is None
-            eventually(lambda: coordinator.state("job").leader is None)
+def test_interrupted_work_keeps_lease_until_it_expires(tenure_fake: FakeCoordinator) -> None:
+    # Renewing this second lease must not keep the lease on "job" alive.
+    tenure_fake.acquire("other", lease_time=30, auto_extend=True)
+    with pytest.raises(KeyboardInterrupt), tenure.LeaderElector(tenure_fake, OPTIONS).leading("job"):
+        raise KeyboardInterrupt
+    tenure_fake.clock.advance(29)
+    assert tenure_fake.acquire("job") is None
+    tenure_fake.clock.advance(2)
+    assert tenure_fake.state("job").leader is None
 
 
-def test_lease_is_renewed_and_released_when_its_work_ends() -> None:
-    options = tenure.ElectionOptions(lease_time=1.0, auto_extend=True, free_early=False)
+@pytest.mark.usefixtures("backend")
+def test_lease_of_interrupted_work_is_no_longer_renewed() -> None:
     with tenure.local() as coordinator:
-        with tenure.LeaderElector(coordinator, options).leading("job") as lease:
-            assert not lease.lost.wait(1.5)
+        lease = coordinator.acquire("job", lease_time=1, auto_extend=True, free_early=False)
+        assert lease is not None
+        with contextlib.suppress(KeyboardInterrupt, tenure.LeaseLostError), lease:
+            raise KeyboardInterrupt
+        eventually(lambda: coordinator.state("job").leader is None, 30)
+
+
+def test_lease_is_renewed_while_its_work_runs(tenure_fake: FakeCoordinator) -> None:
+    with tenure.LeaderElector(tenure_fake, OPTIONS).leading("job") as lease:
+        tenure_fake.clock.advance(90)
+        lease.check()
+
+
+@pytest.mark.usefixtures("backend")
+def test_lease_is_released_when_its_work_ends() -> None:
+    with tenure.local() as coordinator:
+        tenure.LeaderElector(coordinator, OPTIONS).run_if_leader("job", int)
         assert coordinator.state("job").leader is None
-
-
-OPTIONS = tenure.ElectionOptions(lease_time=30.0, auto_extend=True, free_early=False)
 
 
 def leave(*_: object) -> None:
@@ -55,6 +68,7 @@ def leave(*_: object) -> None:
 
 
 @pytest.mark.parametrize("form", ["latch", "acquire_all"])
+@pytest.mark.usefixtures("backend")
 def test_system_exit_keeps_lease_in_every_form(form: str) -> None:
     with tenure.local() as coordinator:
         with contextlib.suppress(SystemExit):
@@ -70,6 +84,7 @@ def test_system_exit_keeps_lease_in_every_form(form: str) -> None:
 
 @pytest.mark.parametrize("cleanup_fails", [False, True])
 @pytest.mark.parametrize("form", ["elector", "lease", "latch", "supervisor"])
+@pytest.mark.usefixtures("backend")
 def test_cancelled_work_keeps_lease_in_every_form(form: str, cleanup_fails: bool) -> None:
     async def main() -> None:
         async def work(*_: object) -> None:

@@ -45,7 +45,7 @@ def test_callback_exception_is_logged_and_ignored(error: BaseException, caplog: 
             latch.start("job")
             assert latch.wait(WITHIN_S)
         assert is_free(coordinator)
-    assert [record.getMessage().split()[0] for record in caplog.records] == ["latch.callback_failed"] * 2
+    assert caplog.text.count("latch.callback_failed") == 2
 
 
 @pytest.mark.shows("D9")
@@ -59,13 +59,13 @@ def test_cancelled_error_in_callback_is_logged_and_ignored(caplog: pytest.LogCap
         async with AsyncLeaderLatch(coordinator, on_elected=cancelled, on_lost=cancelled) as latch:
             await latch.start("job")
             assert await latch.wait(WITHIN_S)
-            await asyncio.to_thread(eventually, lambda: caplog.records, WITHIN_S)
+            await asyncio.to_thread(eventually, lambda: "latch.callback_failed" in caplog.text, WITHIN_S)
             assert latch.is_leader
 
     with tenure.local() as coordinator:
         asyncio.run(main(coordinator))
         assert is_free(coordinator)
-    assert [record.getMessage().split()[0] for record in caplog.records] == ["latch.callback_failed"] * 2
+    assert caplog.text.count("latch.callback_failed") == 2
 
 
 @pytest.mark.parametrize("ask", ["is_leader", "wait"])

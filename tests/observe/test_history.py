@@ -146,9 +146,9 @@ def test_failing_sink_does_not_affect_runs_or_other_sinks(
         assert kept.failed == 6
         assert kept.close()
     assert len(memory.runs()) == 3
-    assert {record.getMessage().split()[0] for record in caplog.records if record.name.startswith("tenure")} == {
-        "history.failed"
-    }
+    assert {
+        record.getMessage().split()[0] for record in caplog.records if record.name.startswith("tenure.observe")
+    } == {"history.failed"}
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")

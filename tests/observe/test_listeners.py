@@ -21,6 +21,7 @@ from tenure.observe.delivery import QUEUED_MAX
 from tenure.observe.history import History, MemorySink
 from tenure.observe.listeners import flush
 from tenure.observe.metrics import MemoryMetrics, Metrics, Observed
+from tenure.testing import FakeCoordinator
 from tests.electors.stub_coordinator import StubCoordinator
 from tests.electors.support_forms import FORMS, Form, failing
 
@@ -298,13 +299,11 @@ with tenure.local() as coordinator:
         assert done.stdout == printed
 
 
-def test_lease_expiry_warning_is_counted() -> None:
+def test_lease_expiry_warning_is_counted(tenure_fake: FakeCoordinator) -> None:
     metrics = MemoryMetrics()
-    with tenure.local() as coordinator:
-        options = tenure.ElectionOptions(lease_time=0.1)
-        elector = tenure.LeaderElector(coordinator, options, metrics=metrics)
-        with pytest.raises(tenure.LeaseLostError), elector.leading("job") as lease:
-            lease.lost.wait(20)
+    elector = tenure.LeaderElector(tenure_fake, tenure.ElectionOptions(lease_time=10), metrics=metrics)
+    with pytest.raises(tenure.LeaseLostError), elector.leading("job"):
+        tenure_fake.clock.advance(10)
     assert flush(20)
     assert metrics.counted("nearly_over", name="job") == 1
     assert metrics.counted("lost", reason="expired") == 1

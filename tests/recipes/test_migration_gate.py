@@ -21,6 +21,7 @@ from tenure.recipes import (
     Skipped,
 )
 from tenure.testing import FakeCoordinator
+from tests.support.real_time import patient_holder_lookup as patient_holder_lookup
 
 pytestmark = pytest.mark.quick
 
@@ -107,6 +108,7 @@ def test_custom_is_applied_replaces_marker_record(run: Run, coordinator: tenure.
     assert "write the marker" in str(forgetful.cause)
 
 
+@pytest.mark.usefixtures("patient_holder_lookup")
 def test_migration_is_skipped_when_lease_is_held(run: Run, coordinator: tenure.Coordinator) -> None:
     lease = coordinator.acquire("busy", node_id="web-1")
     assert lease is not None

@@ -63,18 +63,25 @@ class Holders:
         assert len({(note.token, note.pid) for note in notes}) == len(set(tokens)), "two processes had one token"
 
 
-def check_mutual_exclusion(url: str, directory: Path, restart: Callable[[], object] | None) -> None:
+def check_mutual_exclusion(
+    url: str,
+    directory: Path,
+    restart: Callable[[], object] | None,
+    while_freezing: Callable[[], contextlib.AbstractContextManager[object]] = contextlib.nullcontext,
+) -> None:
     """Check mutual exclusion while holders are killed and frozen, and the server is restarted.
 
     ``restart`` kills the server and starts it again at the same URL. A store that can lose writes needs a short
-    ``grace``.
+    ``grace``. A holder is frozen inside the block of ``while_freezing``.
     """
     with contextlib.ExitStack() as stack:
         holders = Holders(url, directory, stack)
         os.kill(holders.await_next().pid, signal.SIGKILL)
         holders.start()
         frozen = holders.await_next().pid
-        os.kill(frozen, signal.SIGSTOP)
+        with while_freezing():
+            os.kill(frozen, signal.SIGSTOP)
+            os.waitid(os.P_PID, frozen, os.WSTOPPED)
         holders.await_next()
         os.kill(frozen, signal.SIGCONT)
         if restart is not None:

@@ -10,6 +10,8 @@ import subprocess
 from collections.abc import Iterator
 from typing import Any
 
+import pytest
+
 from tenure.stores import lookup
 from tenure.stores.store import Document, Store
 from tests.stores.support_servers import Postgres
@@ -145,3 +147,12 @@ def stopped(*pids: int) -> Iterator[None]:
             os.kill(pid, signal.SIGSTOP)
             stack.callback(os.kill, pid, signal.SIGCONT)
         yield
+
+
+@pytest.fixture
+def patient_cancellation(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give the server enough time to confirm that it has cancelled a statement."""
+    for constant in ("connection.CANCEL_TIMEOUT_S", "_CLOSE_WAIT_S"):
+        monkeypatch.setattr(f"tenure.stores.providers.postgresql.{constant}", TIMEOUT_S)
+    # A cancellation that arrives before its statement is only repeated after this time.
+    monkeypatch.setattr("tenure.stores.providers.postgresql.connection._CANCEL_RESPONSE_S", TIMEOUT_S / 4)

@@ -13,6 +13,7 @@ from tenure.stores.providers.memory import MemoryStore
 from tenure.stores.rules.bodies import NameBody, StoredHolder
 from tenure.stores.rules.names import NAMES
 from tests.stores.support_memory import coordinator as coordinator
+from tests.stores.support_memory import frequent_renewals as frequent_renewals
 from tests.stores.support_memory import held, lose_next_response, real_swap, run
 from tests.stores.support_memory import url as url
 from tests.support import eventually
@@ -30,7 +31,7 @@ def witnessed(coordinator: Any) -> None:
 
 
 def waiting_for_b(coordinator: tenure.Coordinator, threads: ThreadPoolExecutor, **options: Any) -> Future[Any]:
-    waiting = threads.submit(coordinator.acquire_all, ["b", "a"], **{"wait_time": 10, **options})
+    waiting = threads.submit(coordinator.acquire_all, ["b", "a"], **{"wait_time": 30, **options})
     eventually(lambda: coordinator.state("b").waiters == 1, what="the caller waits for b")
     return waiting
 
@@ -63,7 +64,7 @@ def test_succeeds_although_its_names_are_never_free(coordinator: tenure.Coordina
         try:
             eventually(lambda: token_of(coordinator, "a") and token_of(coordinator, "b"))
             for names in ("ab", "ba", "ab"):
-                leases = coordinator.acquire_all(list(names), wait_time=10)
+                leases = coordinator.acquire_all(list(names), wait_time=30)
                 assert leases is not None
                 leases.release()
         finally:
@@ -72,25 +73,28 @@ def test_succeeds_although_its_names_are_never_free(coordinator: tenure.Coordina
             user.result()
 
 
+@pytest.mark.usefixtures("frequent_renewals")
 def test_renews_earlier_name_while_waiting(coordinator: tenure.Coordinator) -> None:
     with ThreadPoolExecutor(1) as threads:
         with held(coordinator, "b"):
-            waiting = waiting_for_b(coordinator, threads, lease_time=1)
+            waiting = waiting_for_b(coordinator, threads, lease_time=HOUR)
             token = token_of(coordinator, "a")
-            assert coordinator.acquire("a", wait_time=1.3) is None
+            wait_until_provisional(coordinator, "a")
+            first = stored(coordinator, "a").stamp.wall
+            eventually(lambda: stored(coordinator, "a").stamp.wall > first + 0.2, 30, "a is renewed")
         assert waiting.result()[1].token == token
 
 
 def test_lease_times_count_from_the_last_grant(coordinator: tenure.Coordinator) -> None:
     with ThreadPoolExecutor(1) as threads:
         with held(coordinator, "b"):
-            waiting = waiting_for_b(coordinator, threads, lease_time=6, min_lease_time=0.8)
+            waiting = waiting_for_b(coordinator, threads, lease_time=10, min_lease_time=0.8)
             assert coordinator.acquire("a", wait_time=1) is None
             released_at = coordinator.monotonic()
         leases = waiting.result()
-        assert leases[1].remaining() + coordinator.monotonic() - released_at > 5.7
+        assert leases[1].remaining() + coordinator.monotonic() - released_at > 9.5
         leases.release()
-        held(coordinator, "a", wait_time=10)
+        held(coordinator, "a", wait_time=30)
         assert coordinator.monotonic() - released_at > 0.7
 
 
@@ -101,10 +105,11 @@ def test_releases_names_when_wait_time_expires(coordinator: tenure.Coordinator) 
         held(coordinator, "a")
 
 
+@pytest.mark.usefixtures("frequent_renewals")
 def test_starts_over_if_name_is_revoked_while_waiting(coordinator: tenure.Coordinator) -> None:
     with ThreadPoolExecutor(1) as threads:
         with held(coordinator, "b"):
-            waiting = waiting_for_b(coordinator, threads, lease_time=1)
+            waiting = waiting_for_b(coordinator, threads, lease_time=HOUR)
             revoked = token_of(coordinator, "a")
             assert coordinator.revoke("a") == 1
             eventually(lambda: token_of(coordinator, "a") not in (None, revoked))
@@ -152,7 +157,7 @@ def test_does_not_return_a_name_that_was_just_revoked(coordinator: tenure.Coordi
 def test_first_name_gets_its_full_lease_time_after_a_later_one_was_lost(coordinator: tenure.Coordinator) -> None:
     with ThreadPoolExecutor(1) as threads:
         with held(coordinator, "c"):
-            waiting = threads.submit(coordinator.acquire_all, list("abc"), lease_time=HOUR, wait_time=10)
+            waiting = threads.submit(coordinator.acquire_all, list("abc"), lease_time=HOUR, wait_time=30)
             eventually(lambda: coordinator.state("c").waiters == 1)
             wait_until_provisional(coordinator, "b")
             assert coordinator.revoke("b", force=True) == 1
@@ -184,5 +189,5 @@ def test_free_names_cost_one_write_each(coordinator: tenure.Coordinator, monkeyp
         return real_swap(store, key, *rest)
 
     monkeypatch.setattr(MemoryStore, "swap", swap)
-    assert coordinator.acquire_all(list("abc"), lease_time=HOUR, wait_time=10) is not None
+    assert coordinator.acquire_all(list("abc"), lease_time=HOUR, wait_time=30) is not None
     assert [key for key in keys if key.startswith(NAMES)] == [NAMES + name for name in "abc"]

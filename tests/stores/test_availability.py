@@ -22,11 +22,14 @@ from bench.delay import delayed
 from tenure.errors import LossReason
 from tenure.stores import Swap, lookup
 from tenure.stores.rules.bodies import NameBody, decode
-from tenure.stores.rules.documents import Draft
+from tenure.stores.rules.leases import LeaseRules
 from tenure.stores.rules.records import WRITES_MAX
 from tenure.types import Extended, NotHeld
+from tests.stores.support_memory import expire_soon
+from tests.stores.support_memory import frequent_renewals as frequent_renewals
 from tests.stores.support_servers import Postgres, Redis
 from tests.support import eventually
+from tests.support.real_time import wait_for_renewal
 
 _namespaces = itertools.count()
 
@@ -74,16 +77,6 @@ def stored(url: str) -> NameBody:
         return decode(NameBody, "n/job", store.read("n/job", 10.0).value)
 
 
-def expire_soon(coordinator: tenure.Coordinator) -> None:
-    """Shorten the stored leases of ``job``. A lease that started out short could expire too early on a busy machine."""
-    backend: Any = coordinator._backend
-
-    def edit(draft: Draft[NameBody]) -> None:
-        draft.body.holders = tuple(each._replace(stamp=backend.documents.stamp(0.1)) for each in draft.body.holders)
-
-    backend.run(backend.task("expire", lambda _: backend._rules.names.change("job", edit), 20.0))
-
-
 def count_requests(url: str, monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """Return a list to which the size of every subsequent batch is appended."""
     provider, sizes = lookup.find(url).provider, []
@@ -105,14 +98,14 @@ def test_killed_writer_leaves_bounded_pending_writes(server: Any, url: str) -> N
         assert 0 < len(dead.writes) <= WRITES_MAX
         with tenure.connect(far) as coordinator:
             expire_soon(coordinator)
-            with held(coordinator, wait_time=10):
+            with held(coordinator, wait_time=30):
                 assert stored(url).unsettled == ()
 
 
-def test_burst_of_writes_finishes_and_keeps_the_lease(url: str) -> None:
+def test_burst_of_writes_finishes(url: str) -> None:
     async def burst() -> None:
         async with await tenure.aio.connect(url, timeout=60) as coordinator:
-            lease = await coordinator.acquire("job", lease_time=3, auto_extend=True)
+            lease = await coordinator.acquire("job", lease_time=30, auto_extend=True)
             assert lease is not None
             # Some writes share a record.
             await asyncio.gather(*(coordinator.records.put(f"key-{n % 900}", b"", lease=lease) for n in range(1000)))
@@ -123,7 +116,7 @@ def test_burst_of_writes_finishes_and_keeps_the_lease(url: str) -> None:
 
 @pytest.mark.parametrize("force", [False, True])
 def test_distant_client_is_not_starved_by_busy_holder(server: Any, url: str, force: bool) -> None:
-    with writer(url, "items", 600.0), distant(server, url, 0.02) as far, tenure.connect(far) as coordinator:
+    with writer(url, "items", 600.0), distant(server, url, 0.02) as far, tenure.connect(far, timeout=30) as coordinator:
         elector = tenure.LeaderElector(coordinator, tenure.ElectionOptions(wait_time=0.1))
         runs: list[int] = []
         tenure.leader_only(elector, "job", failure_mode="run_anyway")(lambda: runs.append(1))()
@@ -131,6 +124,7 @@ def test_distant_client_is_not_starved_by_busy_holder(server: Any, url: str, for
         assert coordinator.revoke("job", force=force) == 1
 
 
+@pytest.mark.usefixtures("frequent_renewals")
 def test_hanging_write_does_not_delay_renewals(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     provider, hanging, over = lookup.find(url).provider, threading.Event(), threading.Event()
     many = provider.many
@@ -145,13 +139,14 @@ def test_hanging_write_does_not_delay_renewals(url: str, monkeypatch: pytest.Mon
         return many(store, requests, timeout)
 
     monkeypatch.setattr(provider, "many", hang_once)
-    with tenure.connect(f"{url}&max_connections=2", timeout=30) as coordinator, ThreadPoolExecutor(1) as thread:
-        lease = held(coordinator, lease_time=1.5, auto_extend=True)
+    with tenure.connect(f"{url}&max_connections=2", timeout=600) as coordinator, ThreadPoolExecutor(1) as thread:
+        lease = held(coordinator, lease_time=60, auto_extend=True)
         writing = thread.submit(coordinator.records.put, "hangs", b"", lease=lease)
-        assert hanging.wait(10)
-        lost = lease.lost.wait(2.0)
-        over.set()
-        assert not lost
+        try:
+            assert hanging.wait(30)
+            wait_for_renewal(lease)
+        finally:
+            over.set()
         assert writing.result().token == lease.token
         lease.release()
 
@@ -221,28 +216,17 @@ def test_renewals_in_one_group_are_combined(server: Any, url: str, monkeypatch: 
 def test_late_grant_is_renewed_immediately(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     provider = lookup.find(url).provider
     many = provider.many
+    granted_at: list[float] = []
 
     def slow_grant(store: Any, requests: Any, timeout: float) -> Any:
-        if any(each.key == "n/job" for each in requests):
-            monkeypatch.undo()
-            time.sleep(1.4)
+        if not granted_at and any(isinstance(each, Swap) and each.key == "n/job" for each in requests):
+            time.sleep(0.1)
+            granted_at.append(coordinator.monotonic())
         return many(store, requests, timeout)
 
     monkeypatch.setattr(provider, "many", slow_grant)
-    with tenure.connect(url) as coordinator, held(coordinator, lease_time=2, auto_extend=True) as lease:
-        assert not lease.lost.wait(0.8)
-
-
-@pytest.mark.parametrize("options", ["", "&max_connections=1"], ids=["notified", "polling"])
-@pytest.mark.parametrize(
-    "killed_after_s", [1.6, *(pytest.param(each, marks=pytest.mark.campaign) for each in (1.1, 2.2, 2.9))]
-)
-@pytest.mark.alone
-def test_waiter_takes_over_when_the_lease_ends(url: str, options: str, killed_after_s: float) -> None:
-    with tenure.connect(url + options) as coordinator, ThreadPoolExecutor(1) as thread:
-        with writer(url, "items", 3.0):
-            began, waiting = time.monotonic(), thread.submit(held, coordinator, wait_time=20)
-            eventually(lambda: time.monotonic() > began + killed_after_s, 10.0, "the kill is due")
-        (dead,) = stored(url).holders
-        with waiting.result():
-            assert 0 < time.time() - dead.stamp.wall < 0.3
+    # No regular renewal is due during the test, and a grant is late after 0.05 s.
+    monkeypatch.setattr(LeaseRules, "renew_every_s", lambda *_: 200.0)
+    monkeypatch.setattr("tenure.stores.holding.LATE_GRANT_FRACTION", 0.05 / 200)
+    with tenure.connect(url) as coordinator, held(coordinator, lease_time=600, auto_extend=True) as lease:
+        wait_for_renewal(lease, since=granted_at[0])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import importlib.metadata
 import json
+import os
 import time
 import traceback
 from collections.abc import Callable
@@ -25,12 +26,14 @@ from tenure.stores.rules.documents import NUMBERS_PER_S, Draft
 from tenure.stores.rules.names import EVENTS_KEPT
 from tenure.stores.runner import StoreLoop
 from tenure.types import Extended, LeaseEvent, NotHeld, WatchGap
+from tests.electors.support_forms import failing
 from tests.formats.store_samples import with_new_fields
 from tests.stores.support_memory import coordinator as coordinator
 from tests.stores.support_memory import epoch_began, held, lose_next_response, real_swap, run
 from tests.stores.support_memory import lose_writes as lose_writes
 from tests.stores.support_memory import url as url
 from tests.support import eventually
+from tests.support.real_time import despite_timeouts, refusal
 
 pytestmark = pytest.mark.quick
 
@@ -156,7 +159,7 @@ def test_new_epoch_is_recorded_on_first_response(url: str, lose_writes: Callable
         held(coordinator).release()
         lose_writes()
         coordinator.records.get("anything")
-        eventually(lambda: epoch_began(coordinator) > 0, 5.0, "the epoch is recorded")
+        eventually(lambda: epoch_began(coordinator) > 0, 20.0, "the epoch is recorded")
         record = coordinator.records.put("key", b"")
         with held(coordinator) as lease:
             assert min(record.version, lease.token) >= int(epoch_began(coordinator) * NUMBERS_PER_S)
@@ -164,7 +167,11 @@ def test_new_epoch_is_recorded_on_first_response(url: str, lose_writes: Callable
 
 @pytest.mark.parametrize(
     ("error", "from_the_start"),
-    [(AuthenticationError("no"), False), (AuthenticationError("no"), True), (tenure.UsageError("denied"), False)],
+    [
+        (AuthenticationError("denied"), False),
+        (AuthenticationError("denied"), True),
+        (tenure.UsageError("denied"), False),
+    ],
 )
 def test_schedule_resumes_after_authentication_error(
     url: str, monkeypatch: pytest.MonkeyPatch, error: Exception, from_the_start: bool
@@ -176,17 +183,16 @@ def test_schedule_resumes_after_authentication_error(
         refusals.append(1)
         raise error
 
-    with tenure.connect(url, wait=not from_the_start, timeout=0.2) as coordinator, contextlib.ExitStack() as stack:
+    coordinator = despite_timeouts(lambda: tenure.connect(url, wait=not from_the_start, timeout=0.2))
+    with coordinator, contextlib.ExitStack() as stack:
         with monkeypatch.context() as refusing:
             for method in ("open", "read", "swap"):
                 refusing.setattr(MemoryStore, method, refuse)
             schedule = tenure.scheduled(coordinator, "job", every=0.1)
             stack.enter_context(schedule(runs.append))
             eventually(lambda: len(refusals) > 1, 10.0, "the schedule has retried")
-            with pytest.raises(tenure.CoordinationError):
-                tenure.leader_only(tenure.LeaderElector(coordinator), "other", failure_mode="run_anyway")(
-                    lambda: None
-                )()
+            run_anyway = tenure.leader_only(tenure.LeaderElector(coordinator), "other", failure_mode="run_anyway")
+            refusal(run_anyway(lambda: failing(TimeoutError("ran anyway"))), "denied", tenure.CoordinationError)
         eventually(lambda: runs, 20.0, "the schedule runs")
 
 
@@ -213,10 +219,11 @@ def test_undelivered_grant_is_released(coordinator: tenure.Coordinator, monkeypa
 
     with monkeypatch.context() as outage:
         lose_next_response(outage, "n/", lambda: outage.setattr(MemoryStore, "swap", refuse))
-        with pytest.raises(tenure.Indeterminate):
-            coordinator.acquire("job", timeout=0.2)
+        refusal(lambda: coordinator.acquire("job", timeout=0.2), "may have been applied", tenure.Indeterminate)
     eventually(
-        lambda: [period.reason for period in coordinator.lease_history("job")] == ["abandoned"], 5.0, "the lock is free"
+        lambda: [period.reason for period in coordinator.lease_history("job")] == ["abandoned"],
+        20.0,
+        "the lock is free",
     )
 
 
@@ -230,9 +237,7 @@ def test_lost_lease_is_not_restored_after_new_grant(url: str, lose_writes: Calla
 def test_lost_lease_is_restored_after_withdrawn_grant(url: str, lose_writes: Callable[[], None]) -> None:
     with tenure.connect(url) as one, tenure.connect(url) as other, held(one) as forgotten, held(other, "other"):
         lose_writes()
-        with pytest.raises(tenure.Unavailable, match="is in its grace period") as refused:
-            other.acquire("job", timeout=1)
-        assert refused.value.answered
+        assert refusal(lambda: other.acquire("job", timeout=1), "is in its grace period").answered
         assert isinstance(forgotten.extend(), Extended)
 
 
@@ -293,7 +298,7 @@ def test_token_increases_after_pause_during_sweep(url: str, monkeypatch: pytest.
     def pause(store: MemoryStore, key: str, timeout: float) -> Seen:
         monkeypatch.setattr(MemoryStore, "read", read)
         seen = read(store, key, timeout)
-        eventually(lambda: time.time() > (seen.now or 0) + 0.3, 5.0, "the reply is stale")
+        eventually(lambda: time.time() > (seen.now or 0) + 0.3, 20.0, "the reply is stale")
         with held(other) as lease:
             earlier.append(lease.token)
         store.swap("n/job", read(store, "n/job", timeout).version, None, timeout)
@@ -364,12 +369,13 @@ def test_unreadable_document_affects_only_its_name_and_is_kept(
 
 def test_dead_waiters_do_not_make_free_lease_look_held(coordinator: tenure.Coordinator) -> None:
     def edit(draft: Draft[NameBody]) -> None:
-        draft.body.waiters = tuple(StoredWaiter(f"dead-{number}", "dead") for number in range(5))
+        draft.body.waiters = tuple(StoredWaiter(os.urandom(4).hex(), "dead") for _ in range(5))
 
-    run(coordinator, lambda backend: backend._rules.names.change("job", edit))
-    with pytest.raises(tenure.Unavailable, match="is free") as refused:
+    def acquire_behind_dead_waiters() -> None:
+        run(coordinator, lambda backend: backend._rules.names.change("job", edit))
         coordinator.acquire("job", wait_time=0, timeout=0.2)
-    assert refused.value.answered
+
+    assert refusal(acquire_behind_dead_waiters, "is free").answered
     assert coordinator.acquire("job", wait_time=0) is not None
 
 
@@ -385,12 +391,12 @@ def test_short_lived_client_gets_expired_lease(coordinator: tenure.Coordinator, 
 
 def test_expiry_is_dated_at_the_end_of_the_lease(coordinator: tenure.Coordinator) -> None:
     held(coordinator, lease_time=0.1)
-    eventually(lambda: coordinator.state("job").status == "free", 5.0, "the lease has expired")
+    eventually(lambda: coordinator.state("job").status == "free", 20.0, "the lease has expired")
     # The stored expiry is an upper bound, and events are never dated in the future, so the timestamp can change
     # briefly.
     eventually(
         lambda: coordinator.lease_history("job")[0].until == coordinator.lease_history("job")[0].until,
-        5.0,
+        20.0,
         "the date does not depend on when the history is read",
     )
 
@@ -423,13 +429,13 @@ def test_acquire_all_in_opposite_orders_does_not_deadlock(coordinator: tenure.Co
 def test_watch_reports_expiry_and_gap(coordinator: tenure.Coordinator) -> None:
     with coordinator.watch() as watch:
         held(coordinator, lease_time=0.1)
-        assert [event.kind for event in (watch.next(5), watch.next(5)) if isinstance(event, LeaseEvent)] == [
+        assert [event.kind for event in (watch.next(20), watch.next(20)) if isinstance(event, LeaseEvent)] == [
             "granted",
             "expired",
         ]
         for _ in range(9):
             held(coordinator).release()
-        assert isinstance(watch.next(5), WatchGap)
+        assert isinstance(watch.next(20), WatchGap)
 
 
 def test_namespaces_keep_applications_apart(url: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -29,7 +29,7 @@ def command(*words: str) -> subprocess.CompletedProcess[str]:
 def test_lock_command_is_listed_and_exits_on_revocation(url: str) -> None:
     with (
         tenure.connect() as coordinator,
-        subprocess.Popen([*TENURE, "lock", "job", "--lease-time", "3", "--", "sleep", "30"]) as lock,
+        subprocess.Popen([*TENURE, "lock", "job", "--lease-time", "10", "--", "sleep", "100"]) as lock,
     ):
         eventually(lambda: coordinator.state("job").status == "held", 20.0, "the command runs")
         assert [lease["name"] for lease in json.loads(command("leases", "--json").stdout)["leases"]] == ["job"]

@@ -62,12 +62,16 @@ class Firewall(Links):
 
 
 @pytest.mark.parametrize("make_server", [DurablePostgres, Redis])
-def test_calls_succeed_after_all_pooled_connections_were_dropped(make_server: Any) -> None:
+def test_calls_succeed_after_all_pooled_connections_were_dropped(
+    make_server: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # After a slow call, a store gets the whole timeout, which leaves no time for a retry.
+    monkeypatch.setattr("tenure.stores.sender.SLOW_STORE_S", 0.0)
     address = f"127.0.0.1:{free_ports(1)[0]}"
     with (
         make_server().running() as server,
         Firewall({address: server.port}).running() as firewall,
-        tenure.connect(server.url.replace(f"127.0.0.1:{server.port}", address) + "?grace=1") as coordinator,
+        tenure.connect(server.url.replace(f"127.0.0.1:{server.port}", address) + "?grace=0", timeout=10) as coordinator,
         ThreadPoolExecutor() as threads,
     ):
         backend: Any = coordinator._backend

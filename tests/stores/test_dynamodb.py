@@ -47,7 +47,6 @@ def server() -> Iterator[Moto]:
 
 class TestDynamodb(ServerContract):
     restarts = False
-    gives_up_s = 5.0
 
     def test_server_answers_while_another_client_is_frozen_in_a_request(self, server: Moto) -> None:
         with socket.create_connection(("127.0.0.1", server.port)) as frozen:

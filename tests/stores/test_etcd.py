@@ -15,7 +15,9 @@ from tests.stores.support_etcd import Etcd
 from tests.stores.support_kills import check_leader_failover
 from tests.stores.support_providers import PASSWORD, ServerContract, connection_error, take_and_release
 from tests.stores.support_servers import running_together
+from tests.support import eventually
 from tests.support.nodes import free_ports
+from tests.support.real_time import despite_timeouts
 from tests.support.required import needs
 
 
@@ -33,8 +35,12 @@ class TestEtcd(ServerContract):
 def test_next_host_is_used_when_one_is_down_or_hangs(server: Etcd) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         hosts = ",".join(f"127.0.0.1:{port}" for port in (free_ports(1)[0], silent.getsockname()[1], server.port))
-        with tenure.connect(f"etcd://{hosts}", timeout=3) as coordinator:
-            take_and_release(coordinator)
+
+        def use() -> None:
+            with tenure.connect(f"etcd://{hosts}", timeout=3) as coordinator:
+                assert coordinator.records.put("key", b"")
+
+        despite_timeouts(use)
 
 
 @pytest.mark.usefixtures("server")
@@ -51,10 +57,10 @@ def test_tls_and_reauthentication_after_restart() -> None:
         etcd.execute("auth/enable", {})
         url = f"etcd+https://shop:{PASSWORD}@127.0.0.1:{etcd.port}"
         trusted = f"?cacert={etcd.authority}"
-        assert "CERTIFICATE_VERIFY_FAILED" in connection_error(url, tenure.CoordinationError, 1.0)
+        eventually(lambda: "CERTIFICATE_VERIFY_FAILED" in connection_error(url, tenure.CoordinationError, 1.0), 30)
         assert "password" in connection_error(url.replace(PASSWORD, PASSWORD * 2) + trusted, AuthenticationError)
         assert "readwrite /other/" in connection_error(f"{url}/other{trusted}", tenure.UsageError)
-        with tenure.connect(url + trusted) as coordinator:
+        with tenure.connect(url + trusted, timeout=30) as coordinator:
             take_and_release(coordinator)
             etcd.restart()
             take_and_release(coordinator)

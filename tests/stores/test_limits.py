@@ -28,9 +28,11 @@ from tenure.stores.runner import StoreLoop
 from tenure.stores.sender import Sender
 from tenure.stores.tasks import Task
 from tests.stores.support_memory import coordinator as coordinator
+from tests.stores.support_memory import frequent_renewals as frequent_renewals
 from tests.stores.support_memory import held, lose_next_response, real_swap, run
 from tests.stores.support_memory import url as url
 from tests.support import eventually
+from tests.support.real_time import refusal, wait_for_renewal
 
 
 def test_timed_out_writes_do_not_accumulate_in_lease(
@@ -44,8 +46,7 @@ def test_timed_out_writes_do_not_accumulate_in_lease(
     lease = held(coordinator, lease_time=600)
     with monkeypatch.context() as outage:
         outage.setattr(MemoryStore, "swap", unanswered)
-        with pytest.raises(tenure.Indeterminate):
-            coordinator.records.put("key", b"", lease=lease, timeout=0.3)
+        refusal(lambda: coordinator.records.put("key", b"", lease=lease, timeout=0.3), "key", tenure.Indeterminate)
 
     def noted() -> Any:
         lease.extend()
@@ -66,24 +67,30 @@ def test_dead_holders_that_fill_a_document_do_not_block_its_name(coordinator: te
 
 
 @pytest.mark.parametrize("fenced", [False, True])
+@pytest.mark.usefixtures("frequent_renewals")
 def test_renewal_does_not_wait_behind_a_burst_of_calls(url: str, monkeypatch: pytest.MonkeyPatch, fenced: bool) -> None:
-    def slow(*args: Any) -> tuple[bool, Seen]:
-        time.sleep(0.02)  # Simulate the latency to a distant server.
-        return real_swap(*args)
+    deadlines: set[float] = set()
 
     async def burst() -> None:
-        async with await tenure.aio.connect(url, timeout=30) as coordinator:
-            lease = await coordinator.acquire("job", lease_time=1, auto_extend=True)
+        async with await tenure.aio.connect(url, timeout=60) as coordinator:
+            lease = await coordinator.acquire("job", lease_time=30, auto_extend=True)
             assert lease is not None
+
+            def slow(store: MemoryStore, key: str, *rest: Any) -> tuple[bool, Seen]:
+                time.sleep(0.02)  # Simulate the latency to a distant server.
+                if key.startswith("r/"):
+                    deadlines.add(lease._state.deadline())
+                return real_swap(store, key, *rest)
+
             monkeypatch.setattr(MemoryStore, "swap", slow)
             under, calls = (lease, 70) if fenced else (None, 280)
             await asyncio.gather(
                 *(coordinator.records.put(f"key-{number}", b"", lease=under) for number in range(calls))
             )
             assert await lease.release()
-            assert not lease.lost.is_set()
 
     asyncio.run(burst())
+    assert len(deadlines) > 4, "the lease must be renewed several times during the burst"
 
 
 def test_full_document_does_not_trigger_run_anyway(
@@ -104,7 +111,7 @@ def test_sweep_deletes_only_unused_documents(
     for key in ("kept", "deleted"):
         coordinator.records.put(key, b"")
     coordinator.records.delete("deleted")
-    eventually(lambda: coordinator.state(dead.name).status == "free", 5.0, "one lease has expired")
+    eventually(lambda: coordinator.state(dead.name).status == "free", 20.0, "one lease has expired")
     store = lookup.find(url).store()
     run(coordinator, lambda backend: sweep.Sweep(backend._rules).run())
     assert len(store.scan("", None, 1.0)[0]) == 6
@@ -199,7 +206,7 @@ def test_group_with_too_many_renewals_is_logged(
     monkeypatch.setattr(Sender, "round_trip_s", property(lambda _: 0.02, lambda *_: None), raising=False)
     run(coordinator, lambda backend: backend._rules.names.change("job", fill))
     held(coordinator, max_leaders=100)
-    logs.flush()
+    assert logs.flush(20)
     assert ("store.high_contention" in caplog.text) == warns
 
 
@@ -244,6 +251,21 @@ def _blocked_swap(monkeypatch: pytest.MonkeyPatch, wanted: bytes) -> Iterator[tu
         proceed.set()
 
 
+def _forbid_overtaking(monkeypatch: pytest.MonkeyPatch) -> threading.Event:
+    """Keep queued calls behind a blocked one, however long that takes, until the returned event is set."""
+    allowed = threading.Event()
+    check_turn = Task._check_turn
+
+    def check_if_allowed(task: Task[Any]) -> None:
+        if allowed.is_set():
+            check_turn(task)
+        else:
+            task._timer = task._loop.call_later(0.05, task._check_turn)
+
+    monkeypatch.setattr(Task, "_check_turn", check_if_allowed)
+    return allowed
+
+
 def _waiting(coordinator: tenure.Coordinator, tasks: int) -> None:
     loop = cast(StoreLoop, coordinator._backend.loop)
     eventually(lambda: len(loop.wait_queues["n/job"].tasks) == tasks, 10.0, "the call waits for its turn")
@@ -253,6 +275,7 @@ def _waiting(coordinator: tenure.Coordinator, tasks: int) -> None:
 def test_delayed_swap_does_not_grant_to_rejected_client(
     coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch, retried: bool
 ) -> None:
+    may_overtake = _forbid_overtaking(monkeypatch)
     lease = held(coordinator, lease_time=600)
     with (
         ThreadPoolExecutor(3) as threads,
@@ -275,6 +298,7 @@ def test_delayed_swap_does_not_grant_to_rejected_client(
                 raise tenure.Unavailable("too many clients")
 
             monkeypatch.setattr(MemoryStore, "swap", refuse_once)
+        may_overtake.set()
         granted = second.result()
         release.set()
         assert released.result()
@@ -284,6 +308,7 @@ def test_delayed_swap_does_not_grant_to_rejected_client(
 def test_combined_releases_survive_lost_response(
     coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    _forbid_overtaking(monkeypatch)
     leases = [held(coordinator, max_leaders=50) for _ in range(40)]
     with ThreadPoolExecutor(41) as threads, _blocked_swap(monkeypatch, b" extended ") as (extending, extend):
         threads.submit(leases[0].extend)
@@ -295,25 +320,31 @@ def test_combined_releases_survive_lost_response(
         assert all(each.result() for each in releasing)
 
 
+@pytest.mark.usefixtures("frequent_renewals")
 def test_hanging_waiters_do_not_block_renewal(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """All of the waiters' calls hang, and the waiters overtake each other faster than the renewal overtakes them."""
-    resume, read = threading.Event(), MemoryStore.read
+    hanging = threading.Event()
+    resume = threading.Event()
+    read = MemoryStore.read
 
     def hang(store: MemoryStore, key: str, timeout: float) -> Seen:
         if sys._getframe(1).f_code.co_name != "swap":
+            hanging.set()
             resume.wait()
         return read(store, key, timeout)
 
     async def main() -> None:
-        async with await tenure.aio.connect(f"{url}?max_connections=2", timeout=30) as coordinator:
-            lease = await coordinator.acquire("job", lease_time=1.5, auto_extend=True)
+        async with await tenure.aio.connect(f"{url}?max_connections=2", timeout=600) as coordinator:
+            lease = await coordinator.acquire("job", lease_time=600, auto_extend=True)
             assert lease is not None
             monkeypatch.setattr(MemoryStore, "read", hang)
-            waiters = [asyncio.create_task(coordinator.acquire("job", wait_time=2.5)) for _ in range(30)]
-            lost = await asyncio.to_thread(lease.lost.wait, 2.5)
-            resume.set()
+            waiters = [asyncio.create_task(coordinator.acquire("job", wait_time=1)) for _ in range(30)]
+            try:
+                await asyncio.to_thread(hanging.wait, 30)
+                await asyncio.to_thread(wait_for_renewal, lease)
+            finally:
+                resume.set()
             await asyncio.gather(*waiters)
-            assert not lost
             await lease.release()
 
     def make_urgent(task: Task[Any], lease: object) -> None:
@@ -338,7 +369,7 @@ def test_task_with_many_requests_does_not_starve_others(url: str, monkeypatch: p
     with tenure.connect(f"{url}?max_connections=1") as coordinator:
         monkeypatch.setattr(MemoryStore, "read", recorded)
         run(coordinator, start)
-        eventually(lambda: "other" in keys, 5.0, "the other task has been served")
+        eventually(lambda: "other" in keys, 20.0, "the other task has been served")
     assert keys.index("other") < 4
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import sqlite3
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -29,7 +30,14 @@ class TestSqlite(StoreContract):
 
 @pytest.mark.full
 def test_one_holder_under_kills_on_sqlite(tmp_path: Path) -> None:
-    check_mutual_exclusion(f"sqlite:///{tmp_path}/leases.db", tmp_path, None)
+    @contextlib.contextmanager
+    def locked() -> Iterator[None]:
+        """Keep the holder from being frozen in a write, which would block every other process."""
+        with contextlib.closing(sqlite3.connect(tmp_path / "leases.db", timeout=60)) as connection:
+            connection.execute("BEGIN IMMEDIATE")
+            yield
+
+    check_mutual_exclusion(f"sqlite:///{tmp_path}/leases.db", tmp_path, None, locked)
 
 
 def test_shared_sqlite_file_gets_warning(tmp_path: Path) -> None:

@@ -21,6 +21,7 @@ from tests.stores.support_providers import (
     take_and_release,
 )
 from tests.stores.support_servers import Server
+from tests.support import eventually
 from tests.support.required import lacks, needs, program
 
 
@@ -96,15 +97,14 @@ def test_warnings_follow_the_settings(server: Mysql) -> None:
 def test_replica_is_refused(server: Mysql) -> None:
     server.execute("SET GLOBAL read_only = 1")
     try:
-        assert "use the URL of the primary" in connection_error(server.url, tenure.Unavailable, 1.0)
+        eventually(lambda: "use the URL of the primary" in connection_error(server.url, tenure.Unavailable, 1.0), 30)
     finally:
         server.execute("SET GLOBAL read_only = 0")
 
 
 def test_certificate_is_verified_with_ssl_ca(server: Mysql, tmp_path: os.PathLike[str]) -> None:
-    assert "CERTIFICATE_VERIFY_FAILED" in connection_error(
-        f"{server.url}?ssl-ca={certificates(str(tmp_path))}", tenure.Unavailable, 1.0
-    )
+    untrusted = f"{server.url}?ssl-ca={certificates(str(tmp_path))}"
+    eventually(lambda: "CERTIFICATE_VERIFY_FAILED" in connection_error(untrusted, tenure.Unavailable, 1.0), 30)
     for options in (f"ssl_ca={server.authority}", "ssl-mode=REQUIRED"):
         with tenure.connect(f"{server.url}?{options}") as coordinator:
             take_and_release(coordinator)

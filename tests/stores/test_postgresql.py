@@ -14,7 +14,7 @@ import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import pytest
 import trustme
@@ -25,9 +25,14 @@ from tenure.fencing import fence
 from tenure.stores import connect, lookup
 from tenure.testing import StoreContract
 from tenure.types import Extended
+from tests.electors.support_forms import failing
 from tests.stores.support_kills import check_mutual_exclusion
+from tests.stores.support_memory import expire_soon
+from tests.stores.support_memory import frequent_renewals as frequent_renewals
+from tests.stores.support_postgresql import patient_cancellation as patient_cancellation
 from tests.stores.support_servers import PgBouncer, Postgres, running
 from tests.support import eventually
+from tests.support.real_time import despite_timeouts, refusal, wait_for_renewal
 from tests.support.required import library
 
 psycopg = library("postgresql", "psycopg")
@@ -78,8 +83,8 @@ def test_one_holder_under_kills_and_a_crash_of_the_server(server: Postgres, url:
 
 def test_twenty_clients_can_initialize_concurrently(url: str) -> None:
     def first_use(number: int) -> bool:
-        with tenure.connect(url, timeout=20) as coordinator:
-            return held(coordinator, f"job-{number}", timeout=10).release()
+        with tenure.connect(url, timeout=60) as coordinator:
+            return held(coordinator, f"job-{number}").release()
 
     with ThreadPoolExecutor(20) as threads:
         assert all(threads.map(first_use, range(20)))
@@ -97,17 +102,17 @@ def test_unprivileged_account_works_after_setup_sql(server: Postgres, url: str) 
         )
         administrator.execute(sql.replace("-- If another role runs this: ", "").replace("your_role", "guest"))
     with tenure.connect(guest) as coordinator:
-        assert held(coordinator, timeout=2).release()
+        assert held(coordinator).release()
 
 
 def test_connection_limit_does_not_trigger_run_anyway(server: Postgres, url: str) -> None:
     server.execute("CREATE ROLE limited LOGIN IN ROLE shop")
     with tenure.connect(url.replace("shop@", "limited@"), timeout=0.5, wait=False) as coordinator:
         server.execute("ALTER ROLE limited CONNECTION LIMIT 0")
-        with pytest.raises(tenure.Unavailable, match="too many connections"):
-            tenure.leader_only(tenure.LeaderElector(coordinator), "job", failure_mode="run_anyway")(lambda: None)()
+        run_anyway = tenure.leader_only(tenure.LeaderElector(coordinator), "job", failure_mode="run_anyway")
+        refusal(run_anyway(lambda: failing(TimeoutError("ran anyway"))), "too many connections")
         server.execute("ALTER ROLE limited CONNECTION LIMIT 1")
-        assert held(coordinator, timeout=10).release()
+        assert coordinator.records.put("key", b"", timeout=30)
 
 
 def test_listener_does_not_take_the_last_connection(
@@ -143,8 +148,7 @@ def test_process_resumes_when_dropped_tables_have_been_created_again(url: str) -
     with tenure.connect(f"{url}?grace=0") as coordinator, psycopg.connect(url, autocommit=True) as administrator:
         held(coordinator).release()
         administrator.execute("DROP SCHEMA public CASCADE; CREATE SCHEMA public")
-        with pytest.raises(tenure.Unavailable, match="run tenure init"):
-            coordinator.acquire("job", timeout=1)
+        refusal(lambda: coordinator.acquire("job", timeout=1), "run tenure init")
         connect.prepare(lookup.find(f"{url}?grace=0"), 10.0)
         assert held(coordinator).release()
 
@@ -154,6 +158,7 @@ def test_sqlalchemy_multi_host_url(server: Postgres, query: str) -> None:
     tenure.connect(f"postgresql+asyncpg://shop@/postgres?{query.format(server.port)}").close()
 
 
+@pytest.mark.usefixtures("patient_cancellation")
 def test_call_that_times_out_keeps_its_connection(server: Postgres, url: str) -> None:
     """On a server without free connection slots, the holder could not open a new connection."""
     sessions = (
@@ -161,7 +166,7 @@ def test_call_that_times_out_keeps_its_connection(server: Postgres, url: str) ->
     )
     with tenure.connect(f"{url}?max_connections=1") as coordinator, psycopg.connect(url) as maintenance:
         held(coordinator).release()
-        eventually(lambda: len(server.execute(sessions)) == 1, 5.0, "the initial session has ended")
+        eventually(lambda: len(server.execute(sessions)) == 1, 20.0, "the initial session has ended")
         before = server.execute(sessions)
         maintenance.execute("LOCK tenure_documents")
         with pytest.raises((tenure.Unavailable, tenure.Indeterminate)):
@@ -200,9 +205,11 @@ def test_parameters_of_other_drivers_pools_are_ignored(url: str, query: str) -> 
 
 def test_first_host_that_hangs_leaves_time_for_the_second(server: Postgres) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        tenure.connect(server.url.replace("@", f"@127.0.0.1:{silent.getsockname()[1]},"), timeout=5).close()
+        url = server.url.replace("@", f"@127.0.0.1:{silent.getsockname()[1]},")
+        despite_timeouts(lambda: tenure.connect(url, timeout=5)).close()
 
 
+@pytest.mark.usefixtures("patient_cancellation")
 def test_timed_out_calls_on_locked_table_leave_no_sessions(server: Postgres, url: str) -> None:
     waiting = "SELECT pid FROM pg_stat_activity WHERE wait_event_type = 'Lock'"
     with tenure.connect(url) as coordinator, psycopg.connect(url) as maintenance:
@@ -211,7 +218,7 @@ def test_timed_out_calls_on_locked_table_leave_no_sessions(server: Postgres, url
         for call in (coordinator.acquire, coordinator.records.get):
             with pytest.raises((tenure.Unavailable, tenure.Indeterminate)):
                 call("job", timeout=0.1)
-        eventually(lambda: not server.execute(waiting), 5.0, "the statements are cancelled")
+        eventually(lambda: not server.execute(waiting), 20.0, "the statements are cancelled")
 
 
 @pytest.fixture
@@ -243,8 +250,7 @@ def test_tls_checks_the_certificate_and_the_password(tls: tuple[Postgres, str], 
         tenure.connect(checked.replace("right", "wrong"))
     assert "horse" not in str(raised.value)
     trustme.CA().cert_pem.write_to_path(tmp_path / "ca.pem")
-    with pytest.raises(tenure.Unavailable, match="certificate verify failed"):
-        tenure.connect(checked, timeout=1)
+    refusal(lambda: tenure.connect(checked, timeout=1), "certificate verify failed")
 
 
 def test_full_tls_records_do_not_hang_system_libpq(url: str) -> None:
@@ -276,36 +282,35 @@ def test_renewals_do_not_bloat_the_table(url: str) -> None:
     assert sizes[1] < 1.5 * sizes[0]
 
 
+@pytest.mark.usefixtures("frequent_renewals")
 def test_holder_keeps_its_name_through_truncate(url: str) -> None:
-    with (
-        tenure.connect(f"{url}?grace=1.5") as one,
-        tenure.connect(f"{url}?grace=1.5") as other,
-        held(one, auto_extend=True) as lease,
-    ):
+    with tenure.connect(url) as one, tenure.connect(url) as other, held(one, auto_extend=True) as lease:
         with psycopg.connect(url) as connection:
             connection.execute("TRUNCATE tenure_documents")
-        assert other.acquire("job") is None
-        lease.verify()
+        refusal(lambda: other.acquire("job", timeout=1), "grace period")
+        wait_for_renewal(lease)
+        assert [each.token for each in other.leases()] == [lease.token]
 
 
+@pytest.mark.usefixtures("frequent_renewals")
 def test_server_that_hangs_is_unavailable_and_a_new_connection_recovers(server: Postgres, url: str) -> None:
-    with tenure.connect(url, timeout=3) as coordinator, held(coordinator, lease_time=2, auto_extend=True) as lease:
+    with tenure.connect(url) as coordinator, held(coordinator, lease_time=60, auto_extend=True) as lease:
         query = "SELECT pid FROM pg_stat_activity WHERE datname = %s AND query NOT LIKE 'LISTEN%%' AND query <> ''"
         frozen = [pid for (pid,) in server.execute(query, [url.rpartition("/")[2]])]
-        with contextlib.ExitStack() as stack:
+        with contextlib.ExitStack() as stack, pytest.MonkeyPatch.context() as patch:
+            patch.setattr(cast(Any, coordinator._backend)._holding, "timeout_s", 0.5)
             for pid in frozen:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGSTOP)
                     stack.callback(os.kill, pid, signal.SIGCONT)
-            assert not lease.lost.wait(2.5)
+            wait_for_renewal(lease)
 
 
 def test_lagging_promoted_replica_does_not_grant_held_lease(server: Postgres) -> None:
     with Postgres().running() as primary:
         connect.examine(lookup.find(f"{primary.url}?grace=2"), 5.0)
         with Postgres(primary).running() as replica:
-            with pytest.raises(tenure.Unavailable, match="replica"):
-                tenure.connect(replica.url, timeout=0.5)
+            refusal(lambda: tenure.connect(replica.url, timeout=0.5), "replica")
             replica.stop()
             with tenure.connect(f"{primary.url}?grace=2") as one:
                 lease = held(one, auto_extend=True)
@@ -339,7 +344,7 @@ def test_fenced_transaction_delays_successor_and_stale_fence_fails(url: str, lib
             assert isinstance(lease.extend(), Extended)
             other.revoke("job", force=True)
             assert other.acquire("job", wait_time=0.1) is None
-        with held(other, wait_time=5), pytest.raises(tenure.FencedError), _transaction(library, url) as connection:
+        with held(other, wait_time=20), pytest.raises(tenure.FencedError), _transaction(library, url) as connection:
             fence(connection, lease)
         assert not lease.release()
 
@@ -375,8 +380,11 @@ def test_fence_rejects_holder_unaware_of_lost_lease(url: str) -> None:
 def test_frozen_transaction_is_ended_after_the_lease_time(url: str, servers_limit: str) -> None:
     options = f"-c idle_in_transaction_session_timeout={servers_limit}"
     with tenure.connect(url) as one, contextlib.closing(psycopg.connect(url, options=options)) as connection:
-        fence(connection, held(one, lease_time=0.5))
-        with held(one, wait_time=10), pytest.raises(psycopg.Error):
+        fence(connection, held(one, lease_time=60))
+        limit = "SELECT setting::int FROM pg_settings WHERE name = 'idle_in_transaction_session_timeout'"
+        assert 0 < connection.execute(limit).fetchone()[0] <= 60_000
+        expire_soon(one)
+        with held(one, wait_time=30), pytest.raises(psycopg.Error):
             connection.commit()
 
 
@@ -451,4 +459,4 @@ def test_connections_are_limited_and_closed_with_coordinator(server: Postgres, u
             threads.map(lambda number: held(coordinator, f"job-{number % 8}", wait_time=20).release(), range(64))
         )
         assert 1 <= connections() <= 5
-    eventually(lambda: connections() == 0, 5.0, "all connections have ended")
+    eventually(lambda: connections() == 0, 20.0, "all connections have ended")

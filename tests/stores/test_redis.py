@@ -16,13 +16,17 @@ import trustme
 
 import tenure
 from tenure.errors import AuthenticationError, LossReason
+from tenure.stores import connect, lookup
 from tenure.stores.store import Read, Swap
 from tenure.testing import StoreContract
 from tests.stores.support_kills import check_mutual_exclusion
+from tests.stores.support_memory import frequent_renewals as frequent_renewals
+from tests.stores.support_memory import held
 from tests.stores.support_redis import TIMEOUT_S, cluster, document, info, opened, put
 from tests.stores.support_servers import Redis, running
 from tests.support import eventually
 from tests.support.nodes import free_ports
+from tests.support.real_time import despite_timeouts, expire_now, refusal, wait_for_renewal
 
 server = running(Redis)
 
@@ -64,11 +68,11 @@ def test_first_lease_waits_for_grace_period_unless_initialized(server: Redis, ca
     url = f"{server.url}?namespace=first"
     with tenure.connect(url) as coordinator:
         assert not coordinator.ready()
-        with pytest.raises(tenure.Unavailable, match=r"grace period for another (29|30).*tenure init"):
-            coordinator.acquire("job", timeout=0.5)
-        eventually(lambda: "store.grace" in caplog.text, 5.0, "the grace period is logged")
+        refusal(lambda: coordinator.acquire("job", timeout=0.5), r"grace period for another [123]\d\..*tenure init")
+        eventually(lambda: "store.grace" in caplog.text, 20.0, "the grace period is logged")
         assert command("init", "--connect", url).stdout.endswith("is ready\n")
-        assert coordinator.acquire("job", lease_time=0.1, timeout=0.5)
+        assert coordinator.ready()
+        assert held(coordinator, timeout=10).release()
     with pytest.raises(tenure.UsageError, match="grace=5, but the store is set up with grace=30"):
         tenure.connect(f"{url}&grace=5")
 
@@ -76,7 +80,7 @@ def test_first_lease_waits_for_grace_period_unless_initialized(server: Redis, ca
 def test_grace_period_is_not_repeated_with_clocks_none(server: Redis) -> None:
     url = f"{server.url}?grace=0.5&clocks=none&namespace=watched"
     with tenure.connect(url) as first, tenure.connect(url) as later:
-        eventually(first.ready, 5.0, "the grace period is over")
+        eventually(first.ready, 20.0, "the grace period is over")
         assert later.ready()
 
 
@@ -95,15 +99,14 @@ def test_tls_checks_the_certificate(tmp_path: Path) -> None:
             assert coordinator.records.put("key", bytes(65536)) == coordinator.records.get("key")
         # Celery URLs use this spelling.
         tenure.connect(f"rediss://127.0.0.1:{port}?grace=0&ssl_cert_reqs=CERT_NONE").close()
-        with pytest.raises(tenure.Unavailable, match="certificate verify failed"):
-            tenure.connect(f"rediss://127.0.0.1:{port}?grace=0&ssl_cert_reqs=CERT_REQUIRED", timeout=1)
+        checked = f"rediss://127.0.0.1:{port}?grace=0&ssl_cert_reqs=CERT_REQUIRED"
+        refusal(lambda: tenure.connect(checked, timeout=1), "certificate verify failed")
 
 
 def test_first_host_that_hangs_leaves_time_for_the_second(server: Redis) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        tenure.connect(
-            server.url.replace("//", f"//127.0.0.1:{silent.getsockname()[1]},") + "?namespace=second", timeout=2
-        ).close()
+        url = server.url.replace("//", f"//127.0.0.1:{silent.getsockname()[1]},") + "?namespace=second"
+        despite_timeouts(lambda: tenure.connect(url, timeout=2)).close()
 
 
 @pytest.mark.parametrize(
@@ -117,32 +120,42 @@ def test_first_host_that_hangs_leaves_time_for_the_second(server: Redis) -> None
 )
 def test_disabled_command_error_lists_required_commands(setting: str) -> None:
     with Redis(setting).running() as own, pytest.raises(tenure.UsageError, match=r"\+info"):
-        tenure.connect(own.url, timeout=2)
+        tenure.connect(own.url, timeout=30)
 
 
+def assert_keeps_its_name(lease: tenure.Lease, other: tenure.Coordinator) -> None:
+    """Check that the holder restores its lease during the grace period, in which the other client gets nothing."""
+    wait_for_renewal(lease)
+    refusal(lambda: other.acquire("job", timeout=1), "grace period")
+    assert [each.token for each in other.leases()] == [lease.token]
+    assert lease.release()
+
+
+@pytest.mark.usefixtures("frequent_renewals")
 def test_holder_keeps_its_name_through_a_flush(server: Redis) -> None:
-    url = f"{server.url}?grace=1&namespace=flush"
+    url = f"{server.url}?grace=60&namespace=flush"
+    connect.prepare(lookup.find(url), TIMEOUT_S)
     with tenure.connect(url) as one, tenure.connect(url) as other:
-        lease = one.acquire("job", lease_time=600)
-        assert lease is not None
-        assert (lease.remaining() <= 1, lease.confidence) == (True, "held")
+        lease = held(one, lease_time=600)
+        assert (lease.remaining() <= 60, lease.confidence) == (True, "held")
         server.execute("FLUSHALL")
-        assert other.acquire("job") is None
-        assert (lease.warnings, lease.release()) == (0, True)
+        assert_keeps_its_name(lease, other)
+        assert lease.warnings == 0
 
 
+@pytest.mark.usefixtures("frequent_renewals")
 def test_holder_keeps_its_name_through_eviction() -> None:
-    own = Redis("maxmemory-policy allkeys-random")
-    with own.running(), tenure.connect(f"{own.url}?grace=3") as one, tenure.connect(f"{own.url}?grace=3") as other:
-        lease = one.acquire("job", auto_extend=True)
-        assert lease is not None
-        own.execute("CONFIG", "SET", "maxmemory", 1)
-        eventually(lambda: "evicted_keys:0" not in own.execute("INFO", "stats"), 5.0, "the namespace is evicted")
-        own.execute("CONFIG", "SET", "maxmemory", 0)
-        assert other.acquire("job") is None
-        assert lease.release()
+    with Redis("maxmemory-policy allkeys-random").running() as own:
+        connect.prepare(lookup.find(own.url), TIMEOUT_S)
+        with tenure.connect(own.url) as one, tenure.connect(own.url) as other:
+            lease = held(one, lease_time=30, auto_extend=True)
+            own.execute("CONFIG", "SET", "maxmemory", 1)
+            eventually(lambda: "evicted_keys:0" not in own.execute("INFO", "stats"), 20.0, "the namespace is evicted")
+            own.execute("CONFIG", "SET", "maxmemory", 0)
+            assert_keeps_its_name(lease, other)
 
 
+@pytest.mark.usefixtures("frequent_renewals")
 def test_holder_keeps_its_name_when_sentinel_promotes_a_replica() -> None:
     with contextlib.ExitStack() as stack:
         primary = stack.enter_context(Redis().running())
@@ -150,26 +163,27 @@ def test_holder_keeps_its_name_when_sentinel_promotes_a_replica() -> None:
         eventually(lambda: "state=online" in primary.execute("INFO", "replication"), 20.0, "the replica follows")
         watching = (f"sentinel monitor shop 127.0.0.1 {primary.port} 1", "sentinel down-after-milliseconds shop 500")
         sentinel = stack.enter_context(Redis(*watching, sentinel=True).running())
-        url = f"redis+sentinel://127.0.0.1:{free_ports(1)[0]},127.0.0.1:{sentinel.port}/shop/1?grace=8"
+        url = f"redis+sentinel://127.0.0.1:{free_ports(1)[0]},127.0.0.1:{sentinel.port}/shop/1?grace=120"
         assert command("init", "--connect", url).returncode == 0
         one, other = stack.enter_context(tenure.connect(url)), stack.enter_context(tenure.connect(url, timeout=20))
         assert "min-replicas-to-write" in one.promises.warnings[-1]
-        lease = one.acquire("job", auto_extend=True)
-        assert lease is not None
+        lease = held(one, lease_time=120, auto_extend=True)
         primary.stop()
-        assert other.acquire("job") is None
-        assert lease.release()
+        # A Sentinel that has been paused does nothing for 30 s.
+        other.records.get("key", timeout=90)
+        assert_keeps_its_name(lease, other)
 
 
 def test_outage_is_unavailable_and_ends_the_lease() -> None:
-    with Redis().running() as own, tenure.connect(f"{own.url}?grace=0", timeout=0.3) as coordinator:
-        lease = coordinator.acquire("job", lease_time=0.5, auto_extend=True)
-        assert lease is not None
+    with Redis().running() as own, tenure.connect(f"{own.url}?grace=0") as coordinator:
+        long = held(coordinator, "long", lease_time=60, auto_extend=True)
+        short = held(coordinator, "short", lease_time=0.5, auto_extend=True)
         own.stop()
-        assert lease.lost.wait(5)
-        assert lease.lost.reason is LossReason.UNREACHABLE
-        with pytest.raises(tenure.Unavailable, match="refused"):
-            coordinator.acquire("job")
+        refusal(lambda: coordinator.acquire("job", timeout=0.3), "refused")
+        assert short.lost.wait(20)
+        # After a pause, the short lease may have ended before the outage began.
+        expire_now(long)
+        assert long.lost.reason is LossReason.UNREACHABLE
 
 
 def test_printed_permissions_suffice_and_a_wrong_password_is_not_shown(server: Redis) -> None:
@@ -177,8 +191,7 @@ def test_printed_permissions_suffice_and_a_wrong_password_is_not_shown(server: R
     server.execute(
         *command("init", "--connect", url, "--print").stdout.replace("your_user", "app on >right-horse").split()
     )
-    with tenure.connect(url) as coordinator:
-        assert coordinator.acquire("job", lease_time=0.3)
+    with tenure.connect(url) as coordinator, held(coordinator):
         assert [lease.name for lease in coordinator.leases()] == ["job"]
     with pytest.raises(AuthenticationError) as raised:
         tenure.connect(url.replace("right", "wrong"))
@@ -194,8 +207,7 @@ def test_doctor_finds_eviction_and_a_replica(server: Redis) -> None:
             for words in ("Eviction", "grants no leases for another", "The store may lose writes")
         )
         own.execute("REPLICAOF", "127.0.0.1", server.port)
-        with pytest.raises(tenure.Unavailable, match="replica"):
-            tenure.connect(own.url, timeout=2.0)
+        refusal(lambda: tenure.connect(own.url, timeout=0.5), "replica")
         own.execute("REPLICAOF", "NO", "ONE")
 
 

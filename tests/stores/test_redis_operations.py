@@ -11,6 +11,7 @@ import pytest
 
 import tenure
 from tenure.stores.providers._redis_script import SCRIPT
+from tests.stores.support_memory import leases_outlast_grace as leases_outlast_grace
 from tests.stores.support_redis import PATIENCE_S, download_backup, follow, info, sentinel_url, watched
 from tests.stores.support_servers import Redis
 from tests.support import eventually
@@ -29,6 +30,7 @@ def requests(server: Redis) -> int:
     return int(info(server, "commandstats")["cmdstat_evalsha"].partition(",")[0].removeprefix("calls="))
 
 
+@pytest.mark.usefixtures("leases_outlast_grace")
 def test_first_run_on_a_new_server_needs_no_init(server: Redis) -> None:
     with tenure.connect(f"{server.url}?grace=0.5", wait=False) as coordinator:
         job = tenure.job(coordinator, "mail")(lambda run: None)
@@ -36,6 +38,7 @@ def test_first_run_on_a_new_server_needs_no_init(server: Redis) -> None:
         assert job.run("first").state == "done"
 
 
+@pytest.mark.usefixtures("leases_outlast_grace")
 def test_backup_and_new_replica_do_not_fail_pending_runs(server: Redis) -> None:
     with tenure.connect(f"{server.url}?grace=0.5") as coordinator, Redis().running() as replica:
         eventually(coordinator.ready, PATIENCE_S, "the first grace period is over")

@@ -19,6 +19,7 @@ from tenure.observe.history import History, MemorySink
 from tenure.strategic import RankedStrategy
 from tenure.strategic import elector as strategic_elector
 from tests.support import eventually
+from tests.support.real_time import patient_holder_lookup as patient_holder_lookup
 
 pytestmark = pytest.mark.quick
 
@@ -139,6 +140,7 @@ def test_garbage_collected_elector_is_unregistered(form: Form, coordinator: tenu
     eventually(lambda: not candidate_ids(coordinator, "job"), what="unregistered")
 
 
+@pytest.mark.usefixtures("patient_holder_lookup")
 def test_winner_runs_and_others_are_skipped(form: Form, coordinator: tenure.Coordinator) -> None:
     first, second = form.elector("a", rank=1, claim_timeout=600), form.elector("b", rank=2, claim_timeout=600)
     form.call(first.stand, "job")

@@ -168,7 +168,9 @@ class StoreContract:
                 swaps = [
                     threads.submit(each.swap, "n/a", version, _document(), TIMEOUT_S) for each in (store, other) * 3
                 ]
-                (won,) = [seen for swapped, seen in (swap.result() for swap in swaps) if swapped]
+                # A store may give up on a swap that waits too long for the winner's lock.
+                answers = [swap.result() for swap in swaps if not isinstance(swap.exception(), Unavailable)]
+                (won,) = [seen for swapped, seen in answers if swapped]
                 assert store.read("n/a", TIMEOUT_S)[:2] == won[:2]
                 version = won.version
 
@@ -240,7 +242,7 @@ class StoreContract:
             assert other.swap("n/a", None, _document(wake="waiter"), TIMEOUT_S)[0]
             assert notifications.get(timeout=TIMEOUT_S) in (("n/a", "waiter"), ("n/a", ""))
             store.close()
-            listener.join(3.0)
+            listener.join(TIMEOUT_S)
             assert not listener.is_alive()
 
     def test_index_is_listed_by_queue_time_and_key(self, store_url: str) -> None:
