@@ -8,6 +8,7 @@ import pytest
 
 import tenure
 from tests.contract.support_backend import plain
+from tests.jobs.support_timeouts import Timeouts
 
 
 @pytest.fixture(params=["local", "plain", "memory", pytest.param("sqlite", marks=pytest.mark.full)])
@@ -16,3 +17,8 @@ def coordinator(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tenu
     targets = {"local": "local", "memory": f"memory://{uuid4().hex}", "sqlite": f"sqlite:///{tmp_path}/leases.db"}
     with plain() if request.param == "plain" else tenure.connect(targets[request.param]) as opened:
         yield opened
+
+
+@pytest.fixture
+def timeouts(monkeypatch: pytest.MonkeyPatch) -> Timeouts:
+    return Timeouts(monkeypatch)

@@ -1,6 +1,6 @@
 """A worker program that bills each tenant listed in ``DIRECTORY/tenants/`` until it receives SIGTERM.
 
-Usage: ``program_billing ENDPOINTS DIRECTORY``. Each side effect appends a line to a file.
+Usage: ``program_billing ENDPOINTS DIRECTORY LEASE_TIME``. Each side effect appends a line to a file.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ job = tenure.job(
     directory.name,
     each=tenants,
     once_per="run",
-    lease_time=1,
+    lease_time=float(sys.argv[3]),
     backoff=(0.01, 0.1),
 )
 tenure.serve(coordinator, job(bill))

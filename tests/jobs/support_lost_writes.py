@@ -16,6 +16,8 @@ from tests.jobs.support_jobs import DAY, pages
 from tests.support import eventually
 
 PATIENCE_S = 40.0
+# Most tests wait for this long at least once, but no lease may expire because the machine stalls for a moment.
+LEASE_S = 4
 EVERY_S = 0.5
 PLAIN = ("keyed", "unkeyed", "accepting")
 LOOPS = ("keyed-loop", "unkeyed-loop")
@@ -87,12 +89,14 @@ class Shop:
         options |= {name: {"each": pages(ITEMS), "once_per": "run"} for name in LOOPS} | dict.fromkeys(
             SCHEDULED, timing
         )
-        with tenure.connect(target, timeout=2) as self.coordinator, contextlib.ExitStack() as stack:
+        with tenure.connect(target, timeout=LEASE_S) as self.coordinator, contextlib.ExitStack() as stack:
             for name, own in options.items():
-                define = tenure.job(self.coordinator, name, max_attempts=1000, backoff=(0.2, 0.2), lease_time=2, **own)
+                define = tenure.job(
+                    self.coordinator, name, max_attempts=1000, backoff=(0.2, 0.2), lease_time=LEASE_S, **own
+                )
                 self._jobs[name] = stack.enter_context(define(self._function(name)))
             stack.enter_context(
-                tenure.scheduled(self.coordinator, "schedule", lease_time=2, **timing)(self.times.append)
+                tenure.scheduled(self.coordinator, "schedule", lease_time=LEASE_S, **timing)(self.times.append)
             )
             until(lambda: len(self.coordinator.jobs.names()) == len(options) + 1, "the jobs are registered")
             yield

@@ -47,7 +47,7 @@ def test_log_and_error_mention_gil_and_lease_time(url: str, tmp_path: Path) -> N
         assert worker.stdin is not None
         assert worker.stdout is not None
         try:
-            successor = tenure.job(coordinator, "render", lease_time=3, max_attempts=1)(print)
+            successor = tenure.job(coordinator, "render", max_attempts=1)(print)
             successor.submit("a")
             assert worker.stdout.readline() == b"blocking\n"
             with successor:

@@ -7,7 +7,9 @@ import contextlib
 import sqlite3
 import sys
 import threading
+import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -16,23 +18,45 @@ import tenure
 from tenure.jobs.records import LATE_AFTER_S
 from tenure.recipes import Limit
 from tenure.testing import FakeCoordinator, JobDriver
+from tests.jobs.support_timeouts import TIMEOUT_S, Timeouts
 from tests.support import eventually
 
 FORMS = pytest.mark.parametrize(("per", "decorates"), [(0.01, False), (None, False), (None, True)])
 
 
 @pytest.fixture
-def coordinator() -> Iterator[tenure.Coordinator]:
-    """A coordinator on which the limit ``api`` is occupied for the next 1.5 seconds."""
-    with tenure.local() as made:
-        lease = made.acquire("api", min_lease_time=1.5)
-        assert lease is not None
-        lease.release()
-        yield made
+def coordinator(tenure_local: tenure.Coordinator) -> tenure.Coordinator:
+    return tenure_local
+
+
+def occupy(coordinator: tenure.Coordinator, name: str = "api") -> tenure.Lease:
+    blocker = coordinator.acquire(name, lease_time=600, wait_time=20)
+    assert blocker is not None
+    return blocker
+
+
+@contextlib.contextmanager
+def long_wait(coordinator: tenure.Coordinator, timeouts: Timeouts) -> Iterator[None]:
+    """Occupy the limit ``api`` until a call in the block has waited for longer than its timeout."""
+    blocker = occupy(coordinator)
+
+    def release_late() -> None:
+        with blocker:
+            eventually(lambda: coordinator.state("api").waiters, 20)
+            timeouts.skip()
+            # Give the supervisor a chance to abandon the call.
+            time.sleep(0.05)
+
+    with ThreadPoolExecutor() as pool:
+        released = pool.submit(release_late)
+        yield
+        released.result()
 
 
 @FORMS
-def test_wait_does_not_count_toward_the_timeout(coordinator: tenure.Coordinator, per: Any, decorates: bool) -> None:
+def test_wait_does_not_count_toward_the_timeout(
+    coordinator: tenure.Coordinator, timeouts: Timeouts, per: Any, decorates: bool
+) -> None:
     limit = Limit(coordinator, "api", 1, per=per)
 
     def send(run: Any) -> None:
@@ -42,12 +66,14 @@ def test_wait_does_not_count_toward_the_timeout(coordinator: tenure.Coordinator,
         with limit:
             send(run)
 
-    assert tenure.job(coordinator, "job", timeout=1)(limit(send) if decorates else limited).run("a").state == "done"
+    job = tenure.job(coordinator, "job", timeout=TIMEOUT_S)(limit(send) if decorates else limited)
+    with long_wait(coordinator, timeouts):
+        assert job.run("a").state == "done"
 
 
 @FORMS
 def test_async_wait_does_not_count_toward_the_timeout(
-    coordinator: tenure.Coordinator, per: Any, decorates: bool
+    coordinator: tenure.Coordinator, timeouts: Timeouts, per: Any, decorates: bool
 ) -> None:
     limit = tenure.aio.Limit(coordinator, "api", 1, per=per)
 
@@ -58,21 +84,33 @@ def test_async_wait_does_not_count_toward_the_timeout(
         async with limit:
             await send(run)
 
-    job = tenure.aio.job(coordinator, "job", timeout=1)(limit(send) if decorates else limited)
-    assert asyncio.run(job.run("a")).state == "done"
+    job = tenure.aio.job(coordinator, "job", timeout=TIMEOUT_S)(limit(send) if decorates else limited)
+    with long_wait(coordinator, timeouts):
+        assert asyncio.run(job.run("a")).state == "done"
 
 
-def test_timeout_applies_again_after_the_wait(coordinator: tenure.Coordinator) -> None:
+def test_timeout_applies_again_after_the_wait(coordinator: tenure.Coordinator, timeouts: Timeouts) -> None:
+    admitted = threading.Event()
     finish = threading.Event()
-    hang = Limit(coordinator, "api", 1)(lambda run: finish.wait(30))
-    state = tenure.job(coordinator, "job", timeout=0.2)(hang).run("a")
+
+    @tenure.job(coordinator, "job", timeout=TIMEOUT_S)
+    def job(run: Any) -> None:
+        with Limit(coordinator, "api", 1):
+            admitted.set()
+            timeouts.skip()
+            finish.wait(60)
+
+    with long_wait(coordinator, timeouts):
+        state = job.run("a")
+    assert admitted.is_set()
     finish.set()
     assert "TimeoutError" in str(state.error)
 
 
 def test_run_that_gets_no_slot_is_retried_without_using_an_attempt(coordinator: tenure.Coordinator) -> None:
     job = tenure.job(coordinator, "job", max_attempts=1)(Limit(coordinator, "api", 1, wait_time=0)(lambda run: None))
-    assert job.run("a").state == "waiting"
+    with occupy(coordinator):
+        assert job.run("a").state == "waiting"
     with job:
         eventually(lambda: coordinator.jobs.run("job", "a").state == "done", 30)
 
@@ -105,7 +143,8 @@ def test_expired_wait_in_a_task_group_does_not_use_an_attempt(coordinator: tenur
         async with vars(asyncio)["TaskGroup"]() as group:
             group.create_task(send(0))
 
-    assert asyncio.run(job.run("a")).state == "waiting"
+    with occupy(coordinator):
+        assert asyncio.run(job.run("a")).state == "waiting"
 
 
 def test_run_that_can_never_get_its_second_slot_fails(coordinator: tenure.Coordinator) -> None:
@@ -119,20 +158,25 @@ def test_polling_under_a_limit_still_times_out(coordinator: tenure.Coordinator) 
     assert "TimeoutError" in str(job.run("a").error)
 
 
-def test_each_step_can_wait_for_its_own_slot(coordinator: tenure.Coordinator) -> None:
-    send: Any = Limit(coordinator, "mail", 1, per=1.5)(lambda run, name: run.step(name, str))
-    job = tenure.job(coordinator, "job", timeout=1)(lambda run: (send(run, "first"), send(run, "second")))
+def test_each_step_can_wait_for_its_own_slot(coordinator: tenure.Coordinator, timeouts: Timeouts) -> None:
+    @tenure.job(coordinator, "job", timeout=TIMEOUT_S)
+    def job(run: Any) -> None:
+        for name in ("first", "second"):
+            with long_wait(coordinator, timeouts), Limit(coordinator, "api", 1):
+                run.step(name, str)
+
     assert job.run("a").state == "done"
 
 
 def test_slot_of_another_limit_does_not_make_the_attempt_count(coordinator: tenure.Coordinator) -> None:
     function = Limit(coordinator, "outer", 1)(Limit(coordinator, "api", 1, wait_time=0)(lambda run: None))
-    assert tenure.job(coordinator, "job", max_attempts=1)(function).run("a").state == "waiting"
+    with occupy(coordinator):
+        assert tenure.job(coordinator, "job", max_attempts=1)(function).run("a").state == "waiting"
 
 
 @pytest.mark.parametrize("each", [None, lambda run, after: [] if after else [1]], ids=["run", "loop"])
 def test_shutdown_returns_a_waiting_run_to_the_queue(coordinator: tenure.Coordinator, each: Any) -> None:
-    limit, blocker = Limit(coordinator, "mail", 1, wait_time=20), coordinator.acquire("mail")
+    limit, blocker = Limit(coordinator, "mail", 1, wait_time=60), coordinator.acquire("mail")
     calls: list[str] = []
     cleaned = threading.Event()
     assert blocker is not None
@@ -156,12 +200,19 @@ def test_shutdown_returns_a_waiting_run_to_the_queue(coordinator: tenure.Coordin
     assert calls == ["a"]
 
 
-def test_abandoned_call_gives_up_its_slot_and_still_reports_its_result(coordinator: tenure.Coordinator) -> None:
+def test_abandoned_call_gives_up_its_slot_and_still_reports_its_result(
+    coordinator: tenure.Coordinator, timeouts: Timeouts
+) -> None:
     finish = threading.Event()
-    send: Any = Limit(coordinator, "mail", 1)(lambda key: finish.wait(30))
-    job = tenure.job(coordinator, "job", timeout=0.5)(lambda run: run.step("send", send))
+
+    @Limit(coordinator, "mail", 1)
+    def send(key: str) -> None:
+        timeouts.skip()
+        finish.wait(60)
+
+    job = tenure.job(coordinator, "job", timeout=TIMEOUT_S)(lambda run: run.step("send", send))
     assert "TimeoutError" in str(job.run("a").error)
-    assert coordinator.acquire("mail", wait_time=5) is not None
+    assert coordinator.acquire("mail", wait_time=20) is not None
     finish.set()
     with job:
         eventually(lambda: coordinator.jobs.run("job", "a").state == "done", 15)
@@ -191,12 +242,16 @@ def test_losing_a_slot_does_not_cancel_an_async_step(coordinator: tenure.Coordin
     assert len(sent) == 1
 
 
-def test_cleanup_can_use_a_limit_after_a_timeout(coordinator: tenure.Coordinator) -> None:
+def test_cleanup_can_use_a_limit_after_a_timeout(
+    coordinator: tenure.Coordinator, timeouts: Timeouts, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tenure.jobs.attempt.supervisor.UNWIND_S", 60)
     cleaned = threading.Event()
 
-    @tenure.aio.job(coordinator, "job", timeout=0.2)
+    @tenure.aio.job(coordinator, "job", timeout=TIMEOUT_S)
     async def job(run: Any) -> None:
         try:
+            timeouts.skip()
             await asyncio.Event().wait()
         finally:
             async with tenure.aio.Limit(coordinator, "mail", 1):
@@ -217,6 +272,10 @@ def test_shutdown_does_not_abandon_a_wait_inside_a_transaction(
     coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("tenure.jobs.attempt.invocation.LIMIT_HAND_BACK_S", 0.1)
+    # The limit stays occupied for much longer than that.
+    blocker = coordinator.acquire("api", min_lease_time=1.5)
+    assert blocker is not None
+    blocker.release()
     write = Limit(coordinator, "api", 1)(lambda key: None)
 
     @tenure.job(coordinator, "job")

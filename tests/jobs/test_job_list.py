@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
+import time
 from collections.abc import Callable, Iterator
 from datetime import datetime, timedelta, timezone
 from typing import Any
@@ -45,7 +46,7 @@ def apscheduler(
     scheduler = pytest.importorskip("tenure.integrations.apscheduler", exc_type=ImportError).BackgroundScheduler(
         coordinator=coordinator
     )
-    scheduler.add_job(work, "interval", seconds=every, id="the report")
+    scheduler.add_job(work, "interval", seconds=every, id="the report", misfire_grace_time=None)
     scheduler.add_job(print, "date", run_date=datetime.now(timezone.utc) + timedelta(days=1), id="not periodic")
     scheduler.start()
     try:
@@ -95,7 +96,7 @@ def test_work_is_listed_when_it_starts_and_runs_once_for_each_request(
 ) -> None:
     jobs, runs = coordinator.jobs, list[None]()
     with KINDS[kind](coordinator, 300 * DAY, lambda: runs.append(None), monkeypatch) as name:
-        eventually(lambda: jobs.state(name).next_run, 20)
+        eventually(lambda: jobs.names() and jobs.state(name).next_run, 20)
         state = jobs.state(name)
         assert (jobs.names(), state.kind, state.runs, bool(state.times)) == ([name], kind, (), True)
         assert (
@@ -119,17 +120,17 @@ def test_pause_skips_scheduled_runs_until_resume(
 ) -> None:
     jobs, runs = tenure_local.jobs, list[None]()
 
-    def times_pass() -> int:
-        until = tenure_local.monotonic() + 0.35
-        eventually(lambda: tenure_local.monotonic() > until, 20)
-        return len(runs)
+    def is_quiet() -> bool:
+        before = len(runs)
+        time.sleep(0.35)
+        return len(runs) == before
 
     with KINDS[kind](tenure_local, 0.1, lambda: runs.append(None), monkeypatch) as name:
         eventually(lambda: runs, 20)
         jobs.pause(name)
         # A run may have been starting just as the job was paused.
-        count = times_pass()
-        assert times_pass() == count
+        eventually(is_quiet, 20)
+        count = len(runs)
         jobs.resume(name)
         eventually(lambda: len(runs) > count, 20)
 

@@ -30,12 +30,13 @@ class Workers:
         self._command = [sys.executable, "-m", "tests.jobs.program_billing", endpoints, str(directory)]
         (directory / "tenants").mkdir()
 
-    def start(self) -> None:
-        self.running.append(subprocess.Popen(self._command, env=environ()))
+    def start(self, lease_time: float) -> None:
+        self.running.append(subprocess.Popen([*self._command, str(lease_time)], env=environ()))
 
-    def holder(self, coordinator: tenure.Coordinator) -> subprocess.Popen[bytes]:
-        """Wait for the run to make some progress, and return the process that is executing it."""
+    def holder(self, coordinator: tenure.Coordinator, tenants: range) -> subprocess.Popen[bytes]:
+        """Add tenants, wait for the run to make some progress, and return the process that is executing it."""
         before = len(self.lines("mails"))
+        self.add(*tenants)
         eventually(lambda: len(self.lines("mails")) > before + 2, 30)
         pid = _owner_pid(coordinator, self.directory.name)
         return next(process for process in self.running if process.pid == pid)
@@ -83,11 +84,11 @@ def test_kills_freeze_and_changing_items_neither_repeat_nor_lose_work(
     workers.add(0, 1)
     (workers.directory / "tenants" / "a-0001").unlink()
     for _ in range(4):
-        workers.start()
+        # A lease that expires by accident is just one more freeze.
+        workers.start(lease_time=1)
     tenure.job(operator, name, each=print, once_per="run")(print).submit("a")
     for turn, number in enumerate((signal.SIGKILL, signal.SIGKILL, signal.SIGSTOP, signal.SIGKILL)):
-        workers.add(*range(turn * 40 + 2, turn * 40 + 42))
-        holder = workers.holder(operator)
+        holder = workers.holder(operator, range(turn * 40 + 2, turn * 40 + 42))
         holder.send_signal(number)
         if number == signal.SIGSTOP:
             eventually(lambda holder=holder: _owner_pid(operator, name) != holder.pid, 30)  # type: ignore[misc]  # a lambda's default
@@ -120,10 +121,9 @@ def _owner_pid(coordinator: tenure.Coordinator, name: str) -> int:
 @pytest.mark.shows("K16")
 def test_sigterm_stops_worker_after_current_item(operator: tenure.Coordinator, workers: Workers) -> None:
     name = workers.directory.name
-    workers.add(*range(2000))
-    workers.start()
+    workers.start(lease_time=30)
     tenure.job(operator, name, each=print, once_per="run")(print).submit("a")
-    holder = workers.holder(operator)
+    holder = workers.holder(operator, range(2000))
     holder.terminate()
     assert holder.wait(20) == 0
     (run,) = operator.jobs.runs(name)
@@ -166,10 +166,10 @@ def test_idle_timeout_frees_the_rows_of_a_worker_frozen_in_a_transaction(
         database.execute("CREATE TABLE charges (key text PRIMARY KEY, worker text)")
 
         def charge(worker: str, key: str) -> None:
-            idle_ms = 300 if worker == "frozen" else 0
-            with psycopg.connect(postgres, options=f"-c idle_in_transaction_session_timeout={idle_ms}") as connection:
+            with psycopg.connect(postgres) as connection:
                 connection.execute("INSERT INTO charges VALUES (%s, %s) ON CONFLICT DO NOTHING", (key, worker))
                 if worker == "frozen":
+                    connection.execute("SET idle_in_transaction_session_timeout = 300")
                     tenure_fake.lose("job/job/a")
                     assert (
                         stepping(tenure_fake, lambda key: charge("successor", key), key_ttl=60).run("a").state == "done"

@@ -64,7 +64,8 @@ def test_schedule_resumes_after_postgresql_has_refused_its_role(
         url = server.new_role(server.url)
         role = url.partition("//")[2].partition("@")[0]
         with (
-            tenure.connect(url, timeout=1) as coordinator,
+            tenure.connect(url) as operator,
+            tenure.connect(url, timeout=1, wait=False) as coordinator,
             periodic(coordinator, "schedule", ran.append, every=0.1, lease_time=1),
         ):
             eventually(lambda: ran, PATIENCE_S)
@@ -76,14 +77,14 @@ def test_schedule_resumes_after_postgresql_has_refused_its_role(
             count = len(ran)
             server.execute(f"ALTER ROLE {role} LOGIN")
             eventually(lambda: len(ran) > count + 2, PATIENCE_S)
-            eventually(lambda: not problem_ids(coordinator), PATIENCE_S)
+            eventually(lambda: not problem_ids(operator), PATIENCE_S)
     assert ran == sorted(set(ran))
 
 
 def test_worker_warns_at_the_start_if_the_store_may_lose_writes(caplog: pytest.LogCaptureFixture) -> None:
     with Redis().running() as server, contextlib.ExitStack() as stack:
         redis, local = (
-            stack.enter_context(tenure.connect(f"{server.url}?grace=0.5")),
+            stack.enter_context(tenure.connect(f"{server.url}?grace=0")),
             stack.enter_context(tenure.local()),
         )
         for coordinator, job in (

@@ -21,6 +21,7 @@ from tenure.jobs.worker.dispatcher import JobDispatcher
 from tenure.testing import FakeCoordinator
 from tests.jobs.support_jobs import DAY, QUICK, before_write, pages, states, stored
 from tests.jobs.support_schedules import advance_until
+from tests.jobs.support_timeouts import TIMEOUT_S, Timeouts
 from tests.support import eventually
 
 pytestmark = pytest.mark.quick
@@ -29,13 +30,19 @@ pytestmark = pytest.mark.quick
 class Hang:
     """A call that hangs until the test releases it. ``time_out`` advances the fake clock past a 5-second timeout."""
 
-    def __init__(self) -> None:
+    def __init__(self, timeouts: Timeouts) -> None:
+        self._timeouts = timeouts
         self.began, self.over = threading.Event(), threading.Event()
 
     def in_the_service(self, *_: object) -> str:
         self.began.set()
         assert self.over.wait(60)
         return "late"
+
+    def beyond_the_timeout(self) -> None:
+        if not self.over.is_set():
+            self._timeouts.skip()
+        self.in_the_service()
 
     def time_out(self, fake: FakeCoordinator, work: Any) -> Any:
         """Call ``work``, and advance the clock once the call has started hanging."""
@@ -53,10 +60,9 @@ class Hang:
 
 
 @pytest.fixture
-def hang(monkeypatch: pytest.MonkeyPatch) -> Iterator[Hang]:
-    monkeypatch.setattr(supervisor, "WAIT_MAX_S", 0.01)
+def hang(monkeypatch: pytest.MonkeyPatch, timeouts: Timeouts) -> Iterator[Hang]:
     monkeypatch.setattr(supervisor, "CANCEL_GRACE_S", 0.01)
-    yield (hanging := Hang())
+    yield (hanging := Hang(timeouts))
     hanging.over.set()
 
 
@@ -130,10 +136,10 @@ def test_abandoned_thread_keeps_its_resources_and_is_reported(
     def function(run: Run, item: int = 1) -> None:
         users.append(f"{run.id}{item}")
         if run.id == "a" and item == 1:
-            hang.in_the_service()
+            hang.beyond_the_timeout()
 
     each: dict[str, Any] = {"each": pages([1, 2]), "once_per": "run"} if loop else {}
-    job = tenure.job(tenure_local, "job", timeout=0.5, resources=["rows"], **each, **QUICK)(function)
+    job = tenure.job(tenure_local, "job", timeout=TIMEOUT_S, resources=["rows"], **each, **QUICK)(function)
     other = tenure.job(tenure_local, "other", resources=["rows"])(function)
     id = "a:1" if loop else "a"
     with job:
@@ -160,10 +166,12 @@ def test_hanging_run_leaves_two_threads_in_all_workers_and_does_not_stop_its_job
     def function(run: Run, item: int = 1) -> None:
         if run.id == "a" and item == 1:
             threads.append(run.attempt)
-            hang.in_the_service()
+            hang.beyond_the_timeout()
 
     each: dict[str, Any] = {"each": pages([1, 2]), "once_per": "run"} if loop else {}
-    workers = [tenure.job(coordinator, "job", timeout=0.3, concurrency=1, **each, **QUICK)(function) for _ in range(2)]
+    workers = [
+        tenure.job(coordinator, "job", timeout=TIMEOUT_S, concurrency=1, **each, **QUICK)(function) for _ in range(2)
+    ]
     id = "a:1" if loop else "a"
     with workers[0], workers[1]:
         workers[0].submit("a")
@@ -176,7 +184,10 @@ def test_hanging_run_leaves_two_threads_in_all_workers_and_does_not_stop_its_job
         eventually(lambda: not states(coordinator), 20)
 
 
-def test_timeout_cancels_a_task_and_its_step_is_repeated_with_the_same_key(tenure_local: tenure.Coordinator) -> None:
+def test_timeout_cancels_a_task_and_its_step_is_repeated_with_the_same_key(
+    tenure_local: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(supervisor, "UNWIND_S", 60)
     keys, cancelled, began = list[str](), list[bool](), asyncio.Event()
 
     async def in_the_service(key: str) -> None:
@@ -265,11 +276,11 @@ def test_overruled_call_is_reported_as_duplicate_despite_timeout(
 def test_schedule_continues_after_run_times_out(coordinator: tenure.Coordinator, hang: Hang) -> None:
     times: list[datetime] = []
 
-    @tenure.scheduled(coordinator, "job", every=0.1, timeout=0.2)
+    @tenure.scheduled(coordinator, "job", every=0.1, timeout=TIMEOUT_S)
     def report(due: datetime) -> None:
         times.append(due)
         if not hang.began.is_set():
-            hang.in_the_service()
+            hang.beyond_the_timeout()
 
     with report:
         eventually(lambda: len(times) > 1, 20)
@@ -328,10 +339,10 @@ def test_worker_with_too_many_hung_calls_reports_that_and_continues_when_they_re
     monkeypatch.setattr(definition, "ABANDONED_MAX", 3)
     calls: list[str] = []
 
-    @tenure.job(tenure_local, "job", timeout=0.2, concurrency=1, **QUICK)
+    @tenure.job(tenure_local, "job", timeout=TIMEOUT_S, concurrency=1, **QUICK)
     def job(run: Run) -> None:
         calls.append(run.id)
-        hang.in_the_service()
+        hang.beyond_the_timeout()
 
     with job:
         job.submit_many([("a",), ("b",)])

@@ -21,7 +21,7 @@ from tenure.jobs.transactions import step_table
 from tenure.stores.rules import losses
 from tests.cluster.test_backup import run_json
 from tests.jobs.support_jobs import stepping
-from tests.jobs.support_lost_writes import ITEMS, LOOPS, PLAIN, Shop, until
+from tests.jobs.support_lost_writes import ITEMS, LEASE_S, LOOPS, PLAIN, Shop, until
 from tests.jobs.test_job_outbox import move
 from tests.stores.support_postgresql import DurablePostgres
 from tests.stores.support_redis import download_backup, follow, sentinel_url, watched
@@ -32,7 +32,7 @@ from tests.support.postgres import find_programs
 pytestmark = [pytest.mark.shows("K13"), pytest.mark.timeout(240)]
 
 # The grace period equals the lease time, because a shorter one would also shorten the leases.
-GRACE = "grace=2"
+GRACE = f"grace={LEASE_S}"
 EXPIRED_KEY_S = 0.001
 UNKEYED = {"unkeyed", "unkeyed-loop"}
 
@@ -279,7 +279,7 @@ def test_step_is_repeated_if_a_failover_loses_only_its_transaction(
             until(lambda: server.execute(names) == [("pg_receivewal",)], "the standby has reconnected")
         database = url_of_both(server, standby).removesuffix(f"&{GRACE}")
         # The worker's lease, which is limited by the grace period, has to outlast the failover.
-        with tenure.connect(f"{database}&grace=6") as coordinator, tenure.job(coordinator, "job")(function) as job:
+        with tenure.connect(f"{database}&grace=10") as coordinator, tenure.job(coordinator, "job")(function) as job:
             assert coordinator.promises.records == ("may_lose_writes" if standby_is_visible else "durable")
             job.submit("first")
             until(lambda: coordinator.jobs.run("job", "first").state == "done", "the first run is done")
@@ -308,7 +308,7 @@ def tenants_written_by_two_steps(server: DurablePostgres) -> list[Any]:
                 run.step(name, lambda key: db.exec_driver_sql(insert), connection=db)
 
     with (
-        tenure.connect(f"{server.url}?grace=6") as coordinator,
+        tenure.connect(f"{server.url}?grace=10") as coordinator,
         tenure.job(coordinator, "job", max_attempts=1)(function) as job,
     ):
         job.submit("first")
