@@ -24,7 +24,9 @@ def migrate():
     with database() as connection:
         connection.execute("BEGIN IMMEDIATE")
         connection.execute("UPDATE orders SET price = price * 100")
-        time.sleep(1)
+        if len(sql("SELECT pid FROM attempts")) == 1:
+            # The first replica is killed here.
+            time.sleep(600)
         connection.execute("INSERT INTO migrations VALUES ('prices-in-cents')")
         connection.execute("COMMIT")
 
@@ -38,7 +40,7 @@ def work():
         # After a crash, the next replica may have to wait for the lease to expire. The short lease_time keeps that wait
         # well below the default of up to a minute.
         gate = tenure.recipes.MigrationGate(
-            coordinator, tenure.ElectionOptions(lease_time=2, wait_time=60, auto_extend=True)
+            coordinator, tenure.ElectionOptions(lease_time=10, wait_time=60, auto_extend=True)
         )
         outcome = gate.run("prices-in-cents", migrate, is_applied)
     if not outcome.applied:

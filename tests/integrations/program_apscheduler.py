@@ -9,7 +9,9 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
-from datetime import datetime, timezone
+from typing import Any
+
+from apscheduler.events import EVENT_JOB_EXECUTED
 
 import tenure
 from tenure.integrations.apscheduler import AsyncIOScheduler, BackgroundScheduler
@@ -18,8 +20,13 @@ NODES, DATABASE, FILE, KIND, EVERY = sys.argv[1:]
 
 
 def tick() -> None:
-    with open(FILE, "a", encoding="utf-8") as file:
-        file.write(f"{datetime.now(timezone.utc).timestamp():.3f} {os.getpid()}\n")
+    """Do nothing, because only a listener is told the scheduled time."""
+
+
+def note(event: Any) -> None:
+    if event.job_id == "tick":
+        with open(FILE, "a", encoding="utf-8") as file:
+            file.write(f"{event.scheduled_run_time.timestamp()} {os.getpid()}\n")
 
 
 def added() -> None:
@@ -38,6 +45,7 @@ async def tick_in_a_task() -> None:
 
 def schedule(scheduler: BackgroundScheduler | AsyncIOScheduler, job: object) -> None:
     scheduler.add_jobstore("sqlalchemy", url=f"sqlite:///{DATABASE}", engine_options={"connect_args": {"timeout": 30}})
+    scheduler.add_listener(note, EVENT_JOB_EXECUTED)
     scheduler.start()
     scheduler.add_job(job, "interval", seconds=float(EVERY), id="tick", replace_existing=True, coalesce=False)
     print_line(str(os.getpid()))
@@ -48,7 +56,7 @@ def background() -> None:
         scheduler = BackgroundScheduler(coordinator=coordinator, timezone="UTC")
         schedule(scheduler, tick)
         for _ in sys.stdin:
-            scheduler.add_job(added, "date", id="added")
+            scheduler.add_job(added, "date", id="added", misfire_grace_time=None)
             print_line("added by leader" if scheduler.is_leader else "added by follower")
         scheduler.shutdown()
 

@@ -120,7 +120,7 @@ import signal, subprocess, sys, tenure
 signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
 name, endpoints, *command = sys.argv[1:]
 with tenure.connect(endpoints) as coordinator:
-    options = tenure.ElectionOptions(wait_time=30, lease_time=3, auto_extend=True)
+    options = tenure.ElectionOptions(wait_time=30, lease_time=5, auto_extend=True)
     gate = tenure.recipes.MigrationGate(coordinator, options)
     assert gate.run(name, lambda: subprocess.run(command, check=True)).applied
 """
@@ -135,15 +135,15 @@ def test_statement_that_outlives_its_client_is_applied_once(
 ) -> None:
     tenure_group.start()
     name, endpoints = f"fix-{form}-{number}", tenure_group.endpoints
-    once = ["-m", "tenure", "once", name, "--connect", endpoints, "--lease-time", "3", "--"]
+    once = ["-m", "tenure", "once", name, "--connect", endpoints, "--lease-time", "5", "--"]
     psql = shutil.which("psql") or f"{find_programs()}/psql"
     gate = ["-c", GATE, name, endpoints]
     command = [sys.executable, *(once if form == "once" else gate), psql, postgres, "-c", FIX]
-    sleeping = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'PgSleep'"
+    has_begun = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'PgSleep' UNION SELECT id FROM fixes"
     with psycopg.connect(postgres, autocommit=True) as connection:
         connection.execute("DROP TABLE IF EXISTS fixes; CREATE TABLE fixes (id INTEGER)")
         with subprocess.Popen(command, env=environ()) as first:
-            eventually(lambda: connection.execute(sleeping).fetchall(), 20.0, "the statement runs")
+            eventually(lambda: connection.execute(has_begun).fetchall(), 20.0, "the statement runs")
             first.send_signal(number)
         subprocess.run(command, env=environ(), check=True, timeout=30)
         assert connection.execute("SELECT id FROM fixes").fetchall() == [(1,)]

@@ -207,10 +207,10 @@ def test_leader_restarts_after_awaiting_cancelled_future() -> None:
 
 def test_lease_uses_url_as_node_id_even_with_options() -> None:
     jobs = Tenure("local", url="http://web-1")
-    jobs.leader("prices", lease_time=3)(idle)
+    jobs.leader("prices", lease_time=30)(idle)
     during_lifespan(
         jobs,
-        lambda: [(lease.node_id, lease.lease_time) for lease in jobs.coordinator.leases()] == [("http://web-1", 3)],
+        lambda: [(lease.node_id, lease.lease_time) for lease in jobs.coordinator.leases()] == [("http://web-1", 30)],
     )
 
 

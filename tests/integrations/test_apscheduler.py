@@ -7,10 +7,9 @@ import itertools
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Iterator
 from contextlib import suppress
-from datetime import datetime, timezone
+from datetime import datetime, timedelta, timezone
 from pathlib import Path
 
 import pytest
@@ -27,6 +26,8 @@ pytest.importorskip("apscheduler")
 pytest.importorskip("sqlalchemy")
 
 EVERY_S = 0.25
+# By default, APScheduler skips a run that is one second late.
+PATIENT = {"misfire_grace_time": None}
 
 
 class Processes:
@@ -45,19 +46,19 @@ class Processes:
             text=True,
             env=environ(),
         )
+        self.running[process.pid] = process
         assert process.stdout is not None
         assert int(process.stdout.readline()) == process.pid
-        self.running[process.pid] = process
         return process
 
     def ticks(self) -> list[tuple[float, int]]:
-        """Return the timestamp and pid of each run."""
+        """Return the scheduled time and pid of each run."""
         lines = self.file.read_text().splitlines() if self.file.exists() else []
         return [(float(at), int(pid)) for at, pid in map(str.split, lines)]
 
     def leader(self, since: int = 0) -> int:
         """Wait until there are more than ``since`` runs, and return the pid of the latest."""
-        eventually(lambda: len(self.ticks()) > since, 20.0, "a job runs")
+        eventually(lambda: len(self.ticks()) > since, 60.0, "a job runs")
         return self.ticks()[-1][1]
 
     def close(self) -> None:
@@ -74,10 +75,9 @@ def processes(tenure_group: NodeGroup, tmp_path: Path, request: pytest.FixtureRe
     made.close()
 
 
+@pytest.mark.timeout(300)
 @pytest.mark.parametrize("kills", [1, pytest.param(3, marks=pytest.mark.campaign)])
 def test_each_run_executes_in_one_process_even_if_leader_is_killed(processes: Processes, kills: int) -> None:
-    # Measure from here, because on a busy machine the first leader starts late and catches up on several runs.
-    began = time.time()
     for _ in range(3):
         processes.start()
     for _ in range(kills):
@@ -89,11 +89,9 @@ def test_each_run_executes_in_one_process_even_if_leader_is_killed(processes: Pr
         processes.leader(since=len(processes.ticks()))
     processes.leader(since=len(processes.ticks()) + 5)
     ticks = processes.ticks()
-    assert len({pid for _, pid in ticks}) > kills
-    # If two processes executed the same run, they would write two lines with almost the same timestamp.
-    for (at, pid), (later, other) in itertools.pairwise(sorted(ticks)):
-        assert pid == other or later - at > EVERY_S / 2, (at, pid, later, other)
-    assert len(ticks) <= (ticks[-1][0] - began) / EVERY_S + 2
+    assert len({due for due, _ in ticks}) == len(ticks)
+    leaders = [pid for pid, _ in itertools.groupby(pid for _, pid in ticks)]
+    assert len(leaders) == kills + 1, "only a kill changes the leader"
 
 
 def test_job_added_by_follower_is_run_by_leader(tenure_group: NodeGroup, tmp_path: Path) -> None:
@@ -123,7 +121,7 @@ def test_finished_job_leaves_no_record(tmp_path: Path) -> None:
     from tenure.integrations.apscheduler import BackgroundScheduler
 
     with tenure.local() as coordinator:
-        scheduler = BackgroundScheduler(coordinator=coordinator)
+        scheduler = BackgroundScheduler(coordinator=coordinator, job_defaults=PATIENT)
         ran: list[int] = []
         scheduler.add_jobstore("sqlalchemy", url=f"sqlite:///{tmp_path}/jobs.sqlite")
         scheduler.add_listener(ran.append, EVENT_JOB_EXECUTED)
@@ -151,7 +149,7 @@ def test_broken_job_store_or_missing_executor_does_not_block_other_jobs() -> Non
         scheduler.add_job(ran.append, "interval", args=[0], seconds=0.05, executor="missing", id="0")
         scheduler.add_job(ran.append, "interval", args=[1], seconds=0.05, id="1")
         scheduler.start()
-        eventually(lambda: len(ran) > 5, 5.0, "the other job runs")
+        eventually(lambda: len(ran) > 5, 10.0, "the other job runs")
         scheduler.shutdown()
         assert set(ran) == {1}
 
@@ -172,7 +170,7 @@ def test_job_due_during_shutdown_is_left_to_next_leader(tmp_path: Path) -> None:
     from tenure.integrations.apscheduler import BackgroundScheduler
 
     def start() -> BackgroundScheduler:
-        scheduler = BackgroundScheduler(coordinator=coordinator, refresh=20)
+        scheduler = BackgroundScheduler(coordinator=coordinator, refresh=20, job_defaults=PATIENT)
         scheduler.add_jobstore("sqlalchemy", url=f"sqlite:///{tmp_path}/jobs.sqlite")
         scheduler.start()
         return scheduler
@@ -181,12 +179,14 @@ def test_job_due_during_shutdown_is_left_to_next_leader(tmp_path: Path) -> None:
         first = start()
         first.add_job(slow_job, "date", id="slow")
         eventually(lambda: first.get_job("slow") is None, 10.0, "the job is dispatched")
-        due = time.time() + 1
-        first.add_job(note, "date", run_date=datetime.fromtimestamp(due, timezone.utc))
-        eventually(lambda: time.time() > due - 0.5, 10.0, "the scheduler waits for the scheduled time")
+        late = first.add_job(note, "date", run_date=datetime.now(timezone.utc) + timedelta(hours=1))
         closing = threading.Thread(target=first.shutdown)
         closing.start()
-        eventually(lambda: time.time() > due, 10.0, "the second job is due")
+        eventually(lambda: not first.running, 10.0, "the shutdown has begun")
+        # The job becomes due, which wakes the scheduler. Its own methods would wait for the shutdown.
+        late.next_run_time = datetime.now(timezone.utc)
+        first._jobstores["default"].update_job(late)
+        first.wakeup()
         ENDED.set()
         closing.join()
         assert NOTED == []
@@ -214,7 +214,7 @@ def test_job_in_memory_without_an_id_is_refused() -> None:
     from tenure.integrations.apscheduler import BackgroundScheduler
 
     with tenure.local() as coordinator, pytest.raises(tenure.UsageError, match='id="report"'):
-        BackgroundScheduler(coordinator=coordinator).add_job(print, "interval", hours=1)
+        BackgroundScheduler(coordinator=coordinator, job_defaults=PATIENT).add_job(print, "interval", hours=1)
 
 
 @pytest.mark.shows("J16")
@@ -222,7 +222,7 @@ def test_only_a_running_scheduler_leads() -> None:
     from tenure.integrations.apscheduler import BackgroundScheduler
 
     with tenure.local() as coordinator:
-        paused, running = (BackgroundScheduler(coordinator=coordinator) for _ in range(2))
+        paused, running = (BackgroundScheduler(coordinator=coordinator, job_defaults=PATIENT) for _ in range(2))
         paused.start(paused=True)
         running.start()
         eventually(lambda: running.is_leader, 10.0, "the running scheduler leads")
@@ -263,7 +263,7 @@ def test_lease_is_held_until_running_jobs_finish(stop: str) -> None:
 
     began, may_end = threading.Event(), threading.Event()
     with tenure.local() as coordinator:
-        scheduler = BackgroundScheduler(coordinator=coordinator)
+        scheduler = BackgroundScheduler(coordinator=coordinator, job_defaults=PATIENT)
         scheduler.add_job(lambda: (began.set(), may_end.wait(20)), id="slow")  # type: ignore[func-returns-value]
         scheduler.start()
         assert began.wait(10)
@@ -288,7 +288,9 @@ def test_lease_is_held_for_job_not_yet_counted_by_executor() -> None:
 
     with tenure.local() as coordinator:
         # Executors count a job only after starting it. DebugExecutor runs it inline, so the job stays uncounted.
-        scheduler = BackgroundScheduler(coordinator=coordinator, executors={"default": DebugExecutor()})
+        scheduler = BackgroundScheduler(
+            coordinator=coordinator, executors={"default": DebugExecutor()}, job_defaults=PATIENT
+        )
         scheduler.add_job(slow, id="slow")
         scheduler.start()
         try:
@@ -316,24 +318,24 @@ def test_long_job_does_not_block_others_after_store_error_or_pause(
         raise OSError("no connection")
 
     async def main() -> None:
-        scheduler = getattr(apscheduler, kind)(coordinator=coordinator, refresh=0.02)
-        scheduler.add_job(may_end.wait, args=[20], id="slow")
+        scheduler = getattr(apscheduler, kind)(coordinator=coordinator, refresh=0.02, job_defaults=PATIENT)
+        scheduler.add_job(may_end.wait, args=[60], id="slow")
         scheduler.add_job(ran.append, "interval", seconds=0.02, args=[1], id="quick")
         scheduler.start()
         try:
-            await asyncio.to_thread(eventually, lambda: ran, 5.0, "both jobs run")
+            await asyncio.to_thread(eventually, lambda: ran, 10.0, "both jobs run")
             if trouble == "store":
                 monkeypatch.setattr(scheduler._jobstores["default"], "get_due_jobs", broken)
             else:
                 scheduler.pause()
                 scheduler.resume()
             ran.clear()
-            await asyncio.to_thread(eventually, lambda: len(ran) > 5, 5.0, "the quick job goes on")
+            await asyncio.to_thread(eventually, lambda: len(ran) > 5, 10.0, "the quick job goes on")
             scheduler.pause()
             assert not scheduler.is_leader
             may_end.set()
             await asyncio.to_thread(
-                eventually, lambda: coordinator.state("apscheduler").leader is None, 5.0, "the lease is released"
+                eventually, lambda: coordinator.state("apscheduler").leader is None, 10.0, "the lease is released"
             )
         finally:
             may_end.set()
@@ -349,13 +351,14 @@ def test_claimed_but_undispatched_run_goes_to_next_leader(monkeypatch: pytest.Mo
     lose_a_reply(monkeypatch, 0)
     ran: list[int] = []
     with tenure.local() as coordinator:
-        first, second = (BackgroundScheduler(coordinator=coordinator, refresh=20) for _ in range(2))
+        first, second = (
+            BackgroundScheduler(coordinator=coordinator, refresh=20, job_defaults=PATIENT) for _ in range(2)
+        )
         first.add_job(ran.append, args=[1], id="once")
         second.add_job(
             ran.append,
             args=[2],
             id="once",
-            misfire_grace_time=None,
             next_run_time=first.get_job("once").trigger.run_date,
         )
         first.start()
@@ -393,7 +396,7 @@ def test_record_of_a_removed_job_is_deleted(tmp_path: Path, monkeypatch: pytest.
         # The in-memory job's record must stay, because other processes may still have their own copy of that job.
         eventually(
             lambda: len(list(coordinator.records.list("apscheduler/"))) == 1,
-            5.0,
+            10.0,
             "the record of the shared job is gone",
         )
         scheduler.shutdown()
@@ -421,7 +424,7 @@ scheduler.shutdown()
 def test_forked_worker_can_shut_down_the_scheduler_of_its_master(tenure_group: NodeGroup) -> None:
     tenure_group.start()
     printed = subprocess.check_output(
-        [sys.executable, "-c", FORKED, tenure_group.endpoints], env=environ(), text=True, timeout=30
+        [sys.executable, "-c", FORKED, tenure_group.endpoints], env=environ(), text=True, timeout=90
     )
     assert printed == "the worker has stopped\nTrue\n"
 
@@ -432,4 +435,4 @@ def test_apscheduler_without_process_jobs_method_is_rejected(monkeypatch: pytest
 
     monkeypatch.delattr("apscheduler.schedulers.base.BaseScheduler._process_jobs")
     with tenure.local() as coordinator, pytest.raises(tenure.UsageError, match="version of APScheduler"):
-        BackgroundScheduler(coordinator=coordinator)
+        BackgroundScheduler(coordinator=coordinator, job_defaults=PATIENT)

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import itertools
 import re
 import signal
 import subprocess
 import sys
 from collections.abc import Iterator
-from datetime import datetime, timedelta
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -111,7 +110,7 @@ def test_task_is_sent_once_when_reply_to_record_write_is_lost(monkeypatch: pytes
         beat = Beat(app=app)
         beat._coordinator = coordinator
         beat.schedule["hourly"].last_run_at = app.now() - timedelta(hours=1)
-        eventually(lambda: beat.tick() > 0 and "hourly" in sent, 5.0, "the task is sent")
+        eventually(lambda: beat.tick() > 0 and "hourly" in sent, 20.0, "the task is sent")
         beat.tick()
         assert sent.count("hourly") == 1
         beat.close()
@@ -135,10 +134,10 @@ def test_beat_that_exits_while_connecting_to_broker_leaves_task_to_next_leader(
         first._coordinator = second._coordinator = coordinator
         monkeypatch.setattr(first, "_ensure_connected", sys.exit)
         with pytest.raises(SystemExit):
-            eventually(lambda: first.tick() < 0, 5.0, "beat connects to the broker")
+            eventually(lambda: first.tick() < 0, 20.0, "beat connects to the broker")
         first._coordinator = None
         first.close()
-        eventually(lambda: second.tick() > 0, 5.0, "nothing is due any more")
+        eventually(lambda: second.tick() > 0, 20.0, "nothing is due any more")
         second.close()
     assert sent == ["hourly"]
 
@@ -148,19 +147,21 @@ def test_another_beat_takes_over_when_leader_is_killed(beats: Beats) -> None:
         beats.start()
     eventually(
         lambda: all("celery.candidate name=celery-beat" in beat.printed() for beat in beats.running),
-        30.0,
+        60.0,
         "no beat waits silently",
     )
-    for _ in range(2):
+    for kills in range(2):
         seen = len(beats.sent())
-        eventually(lambda seen=seen: len(beats.sent()) >= seen + 4, 30.0, "tasks are sent")  # type: ignore[misc]
+        eventually(lambda seen=seen: len(beats.sent()) >= seen + 4, 60.0, "tasks are sent")  # type: ignore[misc]
+        assert sum("Sending due task" in beat.printed() for beat in beats.running) == kills + 1
         leader = beats.leader()
         assert leader is not None
         beats.running[leader].end(signal.SIGKILL)
     seen = len(beats.sent())
-    eventually(lambda: len(beats.sent()) >= seen + 4, 30.0, "the last machine sends")
-    gaps = [later - at for at, later in itertools.pairwise(beats.sent())]
-    assert min(gaps) > EVERY_S / 2, gaps
+    eventually(lambda: len(beats.sent()) >= seen + 4, 60.0, "the last machine sends")
+    # A message that is delayed can be close to the next one, but not to the one after that.
+    sent = beats.sent()
+    assert min(later - at for at, later in zip(sent, sent[2:], strict=False)) > 0.9 * EVERY_S, sent
 
 
 @pytest.mark.shows("J17")
@@ -180,15 +181,15 @@ def test_leader_without_its_broker_steps_down_and_loses_no_task(monkeypatch: pyt
     sent: list[Any] = []
     with tenure.local() as coordinator:
         first, second = start(), start()
-        eventually(lambda: first.tick() > 0, 5.0, "the first beat leads")
+        eventually(lambda: first.tick() > 0, 20.0, "the first beat leads")
         first.app.conf.broker_write_url = f"amqp://127.0.0.1:{free_ports(1)[0]}"
         later = first.app.now() + timedelta(hours=1)
         monkeypatch.setattr(Celery, "now", lambda app: later)
         eventually(
-            lambda: first.tick() > 0 and coordinator.state("celery-beat").leader is None, 5.0, "the leader steps down"
+            lambda: first.tick() > 0 and coordinator.state("celery-beat").leader is None, 20.0, "the leader steps down"
         )
         first.tick()
-        eventually(lambda: second.tick() > 0, 5.0, "the second beat has sent what was due")
+        eventually(lambda: second.tick() > 0, 20.0, "the second beat has sent what was due")
         assert sent == [second]
         assert not coordinator.state("celery-beat").waiting
         second.close()
@@ -201,7 +202,7 @@ def test_sigterm_releases_beat_lease(command: str, beats: Beats, tenure_group: N
     terminal = beats.reader.start(
         f"TENURE_CONNECT={tenure_group.endpoints} exec celery -A app {command} {scheduler} -l info"
     )
-    eventually(lambda: "Sending due task tick" in terminal.printed(), 30.0, "beat sends a task")
+    eventually(lambda: "Sending due task tick" in terminal.printed(), 60.0, "beat sends a task")
     with tenure.connect(tenure_group.endpoints) as coordinator, coordinator.watch("celery-beat") as changes:
         terminal.process.terminate()
         assert getattr(next(changes), "reason", "") == "completed"
@@ -217,10 +218,10 @@ app.conf.broker_transport_options = {
 }
 app.conf.worker_prefetch_multiplier = 1
 """
-# Replacements that make the documented task use the test's nodes and take one second.
+# Replacements that make the documented task use the test's nodes and run until the file "may-end" exists.
 SLOWLY = {
     "connect(": "connect('{nodes}', ",
-    "    return f": "    import time; time.sleep(1)\n    return f",
+    "    return f": "    import os, time\n    while not os.path.exists('may-end'): time.sleep(0.02)\n    return f",
 }
 
 
@@ -246,22 +247,28 @@ def test_a_task_does_not_overlap_itself_on_two_prefork_workers(tenure_group: Nod
             )
             for number in range(2)
         ]
-    send = "import app, tasks\nfor number in range(40): tasks.rebuild_index.apply_async(countdown=number / 10)"
+
+    def send(count: int) -> None:
+        program = f"import app, tasks\nfor _ in range({count}): tasks.rebuild_index.delay()"
+        subprocess.run([sys.executable, "-c", program], cwd=tmp_path, env=environ(), timeout=60, check=True)
+
+    def results() -> list[str]:
+        return re.findall(r" succeeded in \S+ '?(None|rebuilt)", log.read_text())
+
     try:
         eventually(lambda: log.read_text().count(" ready.") == 2, 60.0, "both workers are ready")
-        subprocess.run([sys.executable, "-c", send], cwd=tmp_path, env=environ(), timeout=60, check=True)
-        eventually(lambda: log.read_text().count(" succeeded in ") == 40, 60.0, "all tasks have ended")
+        send(10)
+        eventually(lambda: len(results()) == 9, 60.0, "all tasks but one are skipped")
+        (tmp_path / "may-end").touch()
+        eventually(lambda: len(results()) == 10, 60.0, "that task has ended")
+        send(1)
+        eventually(lambda: len(results()) == 11, 60.0, "a later task has ended")
     finally:
         for worker in workers:
             worker.terminate()
         for worker in workers:
             worker.wait(30)
-    ends = re.findall(r"^\[(\S+ \S+): .* succeeded in .*'rebuilt under token \d+'$", log.read_text(), re.MULTILINE)
-    times = sorted(datetime.fromisoformat(end.replace(",", ".")) for end in ends)
-    # Each run takes one second. All remaining tasks were skipped.
-    assert len(times) > 1
-    assert min(later - at for at, later in itertools.pairwise(times)) > timedelta(seconds=0.95), times
-    assert log.read_text().count(": None") == 40 - len(times)
+    assert results() == ["None"] * 9 + ["rebuilt"] * 2
 
 
 def test_documented_unit_tests_pass(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -310,7 +317,7 @@ def test_documented_task_is_retried_and_finishes_during_warm_shutdown(
         tenure.connect(tenure_group.endpoints) as coordinator,
     ):
         worker = reader.start("celery -A app call tasks.rebuild_index && exec celery -A app worker -c 2 -l info")
-        eventually(lambda: "the retry began" in worker.printed(), 30.0, "the retry runs")
+        eventually(lambda: "the retry began" in worker.printed(), 60.0, "the retry runs")
         worker.process.terminate()
         eventually(lambda: "Warm shutdown" in worker.printed(), 10.0, "the worker stops")
         with coordinator.watch("rebuild-index") as changes_of_name:

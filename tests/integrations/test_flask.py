@@ -21,7 +21,7 @@ httpx = pytest.importorskip("httpx")
 FILES = {f"{name}.py": text for name, text in examples("docs/integrations/flask.md").items()}
 QUICK = {
     **FILES,
-    "shop.py": with_pid_output(FILES["shop.py"]).replace('leader("prices")', 'leader("prices", lease_time=3)'),
+    "shop.py": with_pid_output(FILES["shop.py"]),
 }
 
 

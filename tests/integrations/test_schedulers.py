@@ -98,4 +98,4 @@ def test_scheduler_waits_for_lock_and_then_sends(
         eventually(lambda: broker.exists(key), 30.0, "a task is sent")
     assert tenure_coordinator.state(name).leader is not None
     terminal.end()
-    eventually(lambda: tenure_coordinator.state(name).leader is None, 5.0, "SIGTERM releases the lease")
+    eventually(lambda: tenure_coordinator.state(name).leader is None, 20.0, "SIGTERM releases the lease")

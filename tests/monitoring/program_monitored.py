@@ -25,7 +25,7 @@ async def main(url: str, port: int) -> None:
 
     metrics = PrometheusMetrics(names={"nightly-quick", "slow", "callback"})
     prometheus_client.start_http_server(port, "127.0.0.1")
-    coordinator = await asyncio.to_thread(tenure.connect, url, timeout=2)
+    coordinator = await asyncio.to_thread(tenure.connect, url)
     options = tenure.ElectionOptions(lease_time=5, wait_time=30)
     # 85 % of the lease time.
     slow = tenure.LeaderElector(coordinator, options, metrics=metrics)
