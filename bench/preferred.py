@@ -44,9 +44,9 @@ PATIENCE_S = 120.0
 CRASHES = 6
 
 
-def replica(address: str, file: Path, rank: int, crashes: bool) -> None:
+def replica(address: str, file: Path, lease_s: float, rank: int, crashes: bool) -> None:
     logging.basicConfig(level=logging.INFO, format=f"%(asctime)s rank{rank} %(message)s")
-    options = tenure.ElectionOptions(lease_time=LEASE_S, max_leaders=SLOTS, node_id=f"rank{rank}")
+    options = tenure.ElectionOptions(lease_time=lease_s, max_leaders=SLOTS, node_id=f"rank{rank}")
     coordinator = tenure.connect(address)
     latch = tenure.LeaderLatch(
         coordinator, options, strategy=RankedStrategy(), rank=rank, preempt_after=PREEMPT_AFTER_S
@@ -71,12 +71,12 @@ class Machines:
         harmed: the times at which each worker was killed or frozen.
     """
 
-    def __init__(self, address: str, ledger: Ledger, stack: ExitStack) -> None:
+    def __init__(self, address: str, ledger: Ledger, lease_s: float, stack: ExitStack) -> None:
         self.ledger = ledger
         self.log = ledger.file.with_name("log")
         self.harmed: dict[str, list[float]] = {}
         self.living: set[int] = set()
-        self._command = [sys.executable, "-m", "bench.preferred", "--replica", address, str(ledger.file)]
+        self._command = [sys.executable, "-m", "bench.preferred", "--replica", address, str(ledger.file), str(lease_s)]
         self._processes: dict[int, subprocess.Popen[bytes]] = {}
         self._stack = stack
 
@@ -173,9 +173,9 @@ def backend(kind: str, home: Path) -> Iterator[str]:
             yield server.new_database()
 
 
-def run(kind: str, events: int, seed: int) -> bool:
+def run(kind: str, events: int, seed: int, lease_s: float = LEASE_S) -> bool:
     with tempfile.TemporaryDirectory() as home, backend(kind, Path(home)) as address, ExitStack() as stack:
-        machines = Machines(address, Ledger(Path(home, "ledger")), stack)
+        machines = Machines(address, Ledger(Path(home, "ledger")), lease_s, stack)
         live_through(machines, events, random.Random(seed))
         changes, gaps = changes_in_a_crash_loop(machines), machines.gaps()
         faults = [f"{what}: {case}" for what, cases in machines.ledger.harm((), ()).items() for case in cases]
@@ -185,7 +185,7 @@ def run(kind: str, events: int, seed: int) -> bool:
         for what, times in gaps.items()
         if times
     ]
-    print_line("\n".join(columns([f"{kind}, {LEASE_S:g} s lease", "changes", "median gap", "longest gap"], rows)))
+    print_line("\n".join(columns([f"{kind}, {lease_s:g} s lease", "changes", "median gap", "longest gap"], rows)))
     print_line("\n".join([*faults, f"{'FAILED' if faults else 'PASSED'}: {events} events with seed {seed}"]))
     return not faults
 
@@ -198,8 +198,8 @@ def main() -> None:
     parser.add_argument("--replica", nargs="+", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.replica:
-        address, file, rank, *crashes = options.replica
-        replica(address, Path(file), int(rank), bool(crashes))
+        address, file, lease_s, rank, *crashes = options.replica
+        replica(address, Path(file), float(lease_s), int(rank), bool(crashes))
         return
     kinds = [options.backend] if options.backend else ["raft", "postgresql"]
     passed = [run(kind, options.events, options.seed) for kind in kinds]

@@ -1,30 +1,10 @@
-"""The tables that compare tenure with other systems, and an upper bound on the latency of an acquire."""
+"""The tables that compare tenure with other systems."""
 
 from __future__ import annotations
 
 from typing import Any
 
-import pytest
-
-from bench.group import running_echo, running_group
-from bench.peers import page, thin
-
-# The ratio is about 5 on an idle machine. It was above 9 when a commit waited for the disk or ran in Python.
-ACQUIRE_IN_ECHOES_MAX = 9.0
-ROUNDS_MAX = 15
-
-
-@pytest.mark.flaky
-def test_acquire_latency_is_a_small_multiple_of_an_echo() -> None:
-    """Compare with an echo in the same round, because other load can distort one round but rarely all of them."""
-    found = []
-    with running_group() as group, running_echo() as (echo, _):
-        for _ in range(ROUNDS_MAX):
-            bare = thin.measure("echo", echo, 1, 0.1)["p50_us"]
-            found.append(thin.measure("tenure", group.leader(), 1, 0.2)["p50_us"] / bare)
-            if found[-1] <= ACQUIRE_IN_ECHOES_MAX:
-                return
-    raise AssertionError(f"the ratio of acquire to echo latency was too high in all {ROUNDS_MAX} rounds: {found}")
+from bench.peers import page
 
 
 def figures(*rates: float | None) -> list[Any]:

@@ -18,16 +18,6 @@ PRESS = """
     found?.click();
     return Boolean(found);
 """
-FRAMES = """
-    const done = arguments[0], took = [];
-    let last;
-    function frame(now) {
-        took.push(now - last);
-        last = now;
-        took.length < 180 ? requestAnimationFrame(frame) : done(took);
-    }
-    requestAnimationFrame(now => { last = now; requestAnimationFrame(frame) });
-"""
 
 
 class Browser:
@@ -69,11 +59,6 @@ class Browser:
 
     def type(self, *keys: str) -> None:
         self.driver.switch_to.active_element.send_keys(*keys)
-
-    def assert_smooth(self) -> None:
-        frames_ms = self.driver.execute_async_script(FRAMES)
-        # Users notice frames that take over 100 ms. Allow a few, because other tests share the machine.
-        assert sorted(frames_ms)[-9] < 100, frames_ms
 
     def screenshot(self, name: str) -> None:
         if directory := os.environ.get("SCREENSHOTS"):

@@ -10,6 +10,7 @@ import random
 import threading
 import time
 from collections.abc import Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from typing import Any
 from unittest import mock
@@ -125,3 +126,29 @@ def shop(url: str) -> Iterator[tenure.Coordinator]:
                 yield coordinator
             finally:
                 over.set()
+
+
+@contextlib.contextmanager
+def crowded(coordinator: tenure.Coordinator) -> Iterator[None]:
+    """Provide 1,000 jobs, of which 25 have failed, 10,000 leases and fifty events a second."""
+    stop = threading.Event()
+
+    def cause_events() -> None:
+        while not stop.wait(0.04):
+            tenure.LeaderElector(coordinator).run_if_leader("busy", lambda: None)
+
+    def report(number: int) -> None:
+        about = timed(f"report-{number}", "schedule" if number % 4 else "job", DAY_S)
+        past(coordinator, about, DAY_S, 5, failed=(0,) * (number % 40 == 1))
+
+    with ThreadPoolExecutor(32) as pool, contextlib.ExitStack() as stack:
+        list(pool.map(report, range(1000)))
+        names = [f"tenant/{number}" for number in range(10_000)]
+        for at in range(0, len(names), 64):
+            held = coordinator.acquire_all(names[at : at + 64], lease_time=300)
+            assert held is not None
+            stack.callback(held.release)
+        stack.enter_context(idle_worker(coordinator, "web-1", [f"report-{number}" for number in range(1000)]))
+        stack.callback(stop.set)
+        pool.submit(cause_events)
+        yield

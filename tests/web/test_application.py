@@ -146,7 +146,7 @@ def test_events_are_streamed(url: str, admin: tenure.Coordinator) -> None:
         return json.loads(next(line for line in lines if line.startswith("data: "))[6:])
 
     with httpx.stream("GET", f"{url}/api/events", params={"prefix": "web/stream"}, auth=VIEWER, timeout=20) as response:
-        with admin.acquire("web/stream", lease_time=5):  # type: ignore[union-attr]
+        with admin.acquire("web/stream", lease_time=30):  # type: ignore[union-attr]
             pass
         lines = response.iter_lines()
         assert [next_event(lines)["kind"] for _ in range(2)] == ["granted", "released"]

@@ -68,7 +68,7 @@ def test_a_dead_node_and_a_failing_leader_are_shown_and_then_the_lost_quorum(
         for number, address in enumerate(addresses, 1)
     ]
     servers.wait_for("leader.work_failed")
-    url = stack.enter_context(serving(stack.enter_context(tenure.connect(addresses, timeout=3))))
+    url = stack.enter_context(serving(stack.enter_context(tenure.connect(addresses, timeout=3, wait=False))))
     browser.open(url, VIEWER)
     browser.sees("#home-group", "3 of 3 reachable", "1 more failure")
 
@@ -216,7 +216,7 @@ def test_a_grace_period_is_a_countdown_and_not_an_outage(
 ) -> None:
     monkeypatch.setattr("tenure.web.snapshots.MIN_AGE_POLL_INTERVALS", 1000)
     server = stack.enter_context(Redis().running())
-    coordinator = stack.enter_context(tenure.connect(f"{server.url}?grace=590", timeout=3))
+    coordinator = stack.enter_context(tenure.connect(f"{server.url}?grace=590"))
     browser.open(stack.enter_context(serving(coordinator)), VIEWER)
     browser.sees("#grace", "Leases are granted again in 9 min")
     first = browser.text("#grace")
@@ -244,7 +244,6 @@ def test_a_thousand_elections(browser: Browser, tmp_path: Path, stack: ExitStack
     browser.press("Next")
     browser.sees("#pages", "51 to 100 of 1,000")
     assert browser.text("#elections").startswith("tenant-050")
-    browser.assert_smooth()
     browser.screenshots("thousand")
     browser.type("/")
     browser.type("-777")

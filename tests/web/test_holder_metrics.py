@@ -58,7 +58,7 @@ def test_dashboard_shows_current_and_former_holders_of_listed_names(coordinator:
 
 
 def test_lease_of_a_dead_holder_is_shown_as_expired(coordinator: tenure.Coordinator) -> None:
-    assert coordinator.acquire("report", lease_time=0.2) is not None
+    assert coordinator.acquire("report", lease_time=2) is not None
     with serving(coordinator, metrics_names=["report"]) as url:
         eventually(lambda: 'tenure_recent_lease_ends{name="report",reason="expired"} 1\n' in scrape(url), 20.0)
         assert 'tenure_leading{name="report"} 0\n' in scrape(url)
