@@ -62,7 +62,7 @@ class NodeDrain:
         self._replica = replica
         self._env = replica.env
         self._timeout_s = timeout_s
-        self._created_at = self._env.clock()
+        self._led_at = self._env.clock()
         self._began: float | None = None
         self._leases_seen_at = self._notified_at = 0.0
         self._worker_seen_at = float("-inf")
@@ -95,7 +95,9 @@ class NodeDrain:
         for peer in peers.keys() - self._announcing.keys():
             self._announcing[peer] = self._env.spawn(self._announce(node, peer), "tenure-drain")
         working = [peer for peer in peers if not node.server.connections.has_client(_announcement_id(peers[peer]))]
-        self._view = replica.view or self._view
+        if replica.view is not None:
+            self._view = replica.view
+            self._led_at = now
         reason = self._reason_to_stop(node, len(voters) // 2 + 1, list(peers), working, now)
         if self._began is None:
             self._began = self._notified_at = now
@@ -133,15 +135,15 @@ class NodeDrain:
         if replica.is_passive or not replica.meta.joined:
             return "not_voting"
         if not peers or len(peers) + 1 < quorum:
-            # A process that took over the node in order to hand its vote over must first reach the peers.
-            return "" if self._hands_over() and now - self._created_at < CONNECT_S else "no_quorum"
+            # Connections take a moment: to a voter that was just added, or from a process that just took over the node.
+            return "" if self._hands_over() and now - self._led_at < CONNECT_S else "no_quorum"
         if self._hands_over():
             return ""
         announced = {peer: each for peer, each in self._announced.items() if each.link.is_open}
         if sum(peer in announced and announced[peer].votes for peer in working) >= quorum:
             return "quorum_remains"
         closing = replica.closing_since is not None
-        if closing and replica.meta.voters and self._view is not None and self._view.staying:
+        if closing and replica.meta.voters and self._others_stay(peers):
             # The other replicas would be left without a quorum, so wait for a spare.
             return ""
         # Processes without a node of their own may still be working. A worker renews its leases through a session.
@@ -149,6 +151,15 @@ class NodeDrain:
         if closing and others_closing and now - self._worker_seen_at >= IDLE_S:
             return "all_closing"
         return "no_leases" if now - self._leases_seen_at >= IDLE_S else ""
+
+    def _others_stay(self, peers: list[str]) -> bool:
+        """Return whether another replica keeps running.
+
+        The leader's count includes the spares, but misses every replica whose offer has lapsed during a pause.
+        """
+        if self._view is not None and self._view.staying:
+            return True
+        return any(peer in self._announced and not self._announced[peer].replica_closing for peer in peers)
 
     async def _announce(self, node: Node, peer: str) -> None:
         """Keep a connection open to the peer, reconnecting if it restarts."""

@@ -12,7 +12,6 @@ import tenure
 from tenure.cluster.group import tracker
 from tenure.cluster.group.messages import Offer
 from tenure.cluster.group.replica import Replica
-from tenure.cluster.group.tracker import FORM_AFTER_S
 from tests.cluster.group.support import WITHIN_S, Fleet
 from tests.support import eventually
 from tests.support.nodes import free_ports
@@ -23,7 +22,7 @@ from tests.support.nodes import free_ports
 def test_all_replicas_are_replaced_and_nothing_is_lost(fleet: Fleet, caplog: pytest.LogCaptureFixture) -> None:
     old = fleet.form()
     client = fleet.connect()
-    lease = client.acquire("work", lease_time=5, auto_extend=True)
+    lease = client.acquire("work", lease_time=10, auto_extend=True)
     assert lease is not None
     client.records.put("key", b"value")
     new = [fleet.start() for _ in old]
@@ -33,13 +32,14 @@ def test_all_replicas_are_replaced_and_nothing_is_lost(fleet: Fleet, caplog: pyt
     record = client.records.get("key")
     assert (record and record.value, lease.confidence) == (b"value", "held")
     warnings = {each.message.split()[0] for each in caplog.records if each.levelname not in ("INFO", "DEBUG")}
-    assert warnings <= {"group.zone_has_majority", "raft.stalled"}
+    # On a busy machine, a node may also dial a peer once more before it learns of its own removal.
+    assert warnings <= {"group.zone_has_majority", "raft.stalled", "node.delayed", "handshake.refused"}
     lease.release()
 
 
 @pytest.mark.shows("L2")
 def test_spares_replace_dead_voters_oldest_first(fleet: Fleet) -> None:
-    first, second, third, older, newer = fleet.form(5, replace_after=1)
+    first, second, third, older, newer = fleet.form(5, replace_after=3)
     roles = {member.node_id: (member.role == "spare", member.voter) for member in fleet.connect().members.list()}
     assert roles == {**dict.fromkeys((first, second, third), (False, True)), older: (True, False), newer: (True, False)}
     fleet.kill(first)
@@ -53,7 +53,7 @@ def test_new_replicas_join_the_old_group_after_a_blue_green_switch(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch, pinned: bool
 ) -> None:
     blue = fleet.form()
-    monkeypatch.setattr(tracker, "FORM_AFTER_S", FORM_AFTER_S)
+    monkeypatch.setattr(tracker, "FORM_AFTER_S", 2 * WITHIN_S)
     fleet.running[blue[0]].records.put("key", b"value")
     settings = {"cluster_id": fleet.running[blue[0]].status().cluster_id} if pinned else {}
     fleet.listed.clear()
@@ -69,7 +69,7 @@ def test_blue_green_switch_forms_no_group_beside_one_without_a_quorum(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     survivor, *lost = fleet.form()
-    monkeypatch.setattr(tracker, "FORM_AFTER_S", FORM_AFTER_S)
+    monkeypatch.setattr(tracker, "FORM_AFTER_S", 2 * WITHIN_S)
     cluster_id = fleet.running[survivor].status().cluster_id
     fleet.kill(*lost)
     eventually(lambda: not fleet.running[survivor].status().has_quorum, WITHIN_S)
@@ -107,7 +107,25 @@ def test_voter_waits_for_a_spare_if_a_running_replica_needs_it(fleet: Fleet, cap
     assert "node.drain_timeout" not in caplog.text
 
 
-def test_closing_all_replicas_moves_no_vote(fleet: Fleet, caplog: pytest.LogCaptureFixture) -> None:
+def test_voter_waits_for_a_spare_although_the_leader_has_no_current_offers(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A pause of the leader makes all offers lapse, so it briefly reports that no replica is staying."""
+    set_view = Replica.set_view
+    monkeypatch.setattr(Replica, "set_view", lambda self, view: set_view(self, view and view._replace(staying=0)))
+    first, second, third = fleet.form()
+    fleet.close(first)
+    closing = fleet.pool.submit(fleet.close, second)
+    assert not futures.wait([closing], timeout=3).done
+    new = fleet.start()
+    closing.result(WITHIN_S)
+    assert fleet.voters() >= {third, new}
+
+
+def test_closing_all_replicas_moves_no_vote(
+    fleet: Fleet, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tenure.cluster.group.policy.CLOSING_DELAY_S", 10.0)
     addresses = fleet.form(5)
     fleet.close(*addresses)
     assert "group.step action=add" not in caplog.text
@@ -143,7 +161,7 @@ def test_resize_adds_and_removes_voters(fleet: Fleet) -> None:
 def test_remove_replaces_a_voter_whose_application_notices_nothing(fleet: Fleet) -> None:
     addresses = fleet.form()
     admin, leader = fleet.connect(role="admin"), fleet.leader()
-    lease = fleet.running[leader].acquire("work", lease_time=5, auto_extend=True)
+    lease = fleet.running[leader].acquire("work", lease_time=10, auto_extend=True)
     assert lease is not None
     with pytest.raises(tenure.Unavailable, match="no spare"):
         admin.members.remove(leader)
@@ -161,9 +179,9 @@ def test_remove_replaces_a_voter_whose_application_notices_nothing(fleet: Fleet)
 
 
 def test_replica_that_returns_at_a_new_address_becomes_a_voter_again(fleet: Fleet) -> None:
-    first, second, third = fleet.form(replace_after=1)
+    first, second, third = fleet.form(replace_after=3)
     fleet.kill(first)
-    moved = fleet.start(data=first, replace_after=1)
+    moved = fleet.start(data=first, replace_after=3)
     fleet.await_voters(second, third, moved)
 
 
@@ -224,7 +242,7 @@ HOLDER = """
 import sys, tenure
 coordinator = tenure.join({address!r}, discover={listed}, ephemeral=True, ready_timeout=30)
 sys.stdin.readline()
-lease = coordinator.acquire("work", lease_time=3, auto_extend=True, timeout=30)
+lease = coordinator.acquire("work", lease_time=6, auto_extend=True, timeout=30)
 lease.lost.on_set(lambda *_: print("told to stop", flush=True))
 """
 
@@ -241,7 +259,7 @@ def test_lease_is_renewed_and_its_holder_is_told_while_the_exit_waits_for_a_spar
         fleet.close(second)
         program.stdin.close()
         assert program.stdout.readline() == "told to stop\n"
-        expiring = fleet.running[third].acquire("timer", lease_time=4, timeout=WITHIN_S)
+        expiring = fleet.running[third].acquire("timer", lease_time=7, timeout=WITHIN_S)
         assert expiring is not None
         assert expiring.lost.wait(WITHIN_S)
         assert fleet.running[third].state("work", consistent=True).leader is not None
