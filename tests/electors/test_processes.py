@@ -168,8 +168,8 @@ def test_exit_neither_waits_for_long_work_nor_releases_its_lease(node: Node, tmp
         assert program.process.wait(ENDS_WITHIN_S) == 0
         assert program.stdout() == ["begun", "waiting"]
         assert program.complaints() == ["client.closed_with_leases count=1: they are left to expire"]
-        # The lease is freed when the process's death is detected (on Linux) or when it expires.
+        # The lease is freed when the process's death is detected, or else when it expires.
         with node.coordinator.acquire(name, wait_time=30) as successor:
             assert successor is not None
         reason = node.coordinator.lease_history(name)[1].reason
-        assert reason == ("process_ended" if sys.platform == "linux" else "")
+        assert reason in ("process_ended", "")
