@@ -68,7 +68,7 @@ def _embedded(directory: Path) -> Iterator[CoordinatorPair]:
 
 def _joiner(address: str, addresses: list[str], directory: Path) -> Any:
     data_dir = directory / address.replace(":", "-")
-    return lambda: tenure.join(address, addresses, data_dir=str(data_dir), durability="process", timeout=TIMEOUT_S)
+    return lambda: tenure.join(address, addresses, data_dir=str(data_dir), durability="process")
 
 
 @pytest.fixture(scope="session")
