@@ -134,16 +134,18 @@ class NodeDrain:
         replica = self._replica
         if replica.is_passive or not replica.meta.joined:
             return "not_voting"
+        closing = replica.closing_since is not None
+        others_stay = closing and replica.meta.voters > 0 and self._others_stay(peers)
         if not peers or len(peers) + 1 < quorum:
             # Connections take a moment: to a voter that was just added, or from a process that just took over the node.
-            return "" if self._hands_over() and now - self._led_at < CONNECT_S else "no_quorum"
+            is_needed = others_stay or self._hands_over()
+            return "" if is_needed and now - self._led_at < CONNECT_S else "no_quorum"
         if self._hands_over():
             return ""
         announced = {peer: each for peer, each in self._announced.items() if each.link.is_open}
         if sum(peer in announced and announced[peer].votes for peer in working) >= quorum:
             return "quorum_remains"
-        closing = replica.closing_since is not None
-        if closing and replica.meta.voters and self._others_stay(peers):
+        if others_stay:
             # The other replicas would be left without a quorum, so wait for a spare.
             return ""
         # Processes without a node of their own may still be working. A worker renews its leases through a session.

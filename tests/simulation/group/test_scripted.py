@@ -1,4 +1,4 @@
-"""Scripted recoveries from states that random faults rarely produce."""
+"""Sequences of events that random faults rarely produce."""
 
 from __future__ import annotations
 
@@ -53,6 +53,28 @@ def test_recovery_prefers_a_later_term_to_a_longer_log() -> None:
 
         assert world.leading_machine() is current
         assert await world.admin.aio.records.get("confirmed", timeout=30) is not None
+
+    with simulated(random.Random(0)) as world:
+        world.loop.run_until_complete(scenario(world))
+
+
+def test_closing_voter_stays_while_a_spare_joins_beside_a_voter_that_is_gone(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The closing voter learns of the new member before it is connected to it, and then seems to have no quorum."""
+    monkeypatch.setattr("tests.simulation.group.machine.DRAIN_POLL_S", 0.002)
+
+    async def scenario(world: World) -> None:
+        world.config = replace(world.config, voters=3, replace_after_s=30.0)
+        world.target = {3}
+        await world.form(spares=0)
+        gone, closing = (each for each in world.voters() if each is not world.leading_machine())
+        world.destroy(gone)
+        closed = world.spawn(closing.close())
+        await world.sleep(3.0)
+        spare = world.add()
+        world.network.cut(spare.host.name, closing.host.name)
+        await closed
+        assert closing.address not in world.checks.committed.names
+        await world.admin.aio.records.put("afterwards", b"", timeout=30)
 
     with simulated(random.Random(0)) as world:
         world.loop.run_until_complete(scenario(world))
