@@ -42,10 +42,3 @@ def passes(store: str, *options: str) -> None:
 @pytest.mark.timeout(400)
 def test_jobs_need_no_operator_in_a_small_run_on_postgresql() -> None:
     passes("postgresql", *SMALL)
-
-
-@pytest.mark.campaign
-@pytest.mark.timeout(1800)
-@pytest.mark.parametrize("store", ["postgresql", "raft", "redis"])
-def test_jobs_need_no_operator_in_the_full_run(store: str) -> None:
-    passes(store)

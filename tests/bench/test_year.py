@@ -61,17 +61,5 @@ def test_group_needs_no_operator_in_a_short_year(tmp_path: Path) -> None:
     passes("bench.year", tmp_path, "--no-plot", "new-first", "old-first", "terminate-voters", "kill-leaders")
 
 
-@pytest.mark.campaign
-@pytest.mark.timeout(1800)
-def test_group_needs_no_operator_in_the_whole_year(tmp_path: Path) -> None:
-    passes("bench.year", tmp_path, "--no-plot")
-
-
 def test_twelve_replicas_form_one_group(tmp_path: Path) -> None:
     passes("bench.year.forming", tmp_path, "--rounds=1")
-
-
-@pytest.mark.campaign
-@pytest.mark.timeout(1800)
-def test_twelve_replicas_form_one_group_thirty_times_in_a_row(tmp_path: Path) -> None:
-    passes("bench.year.forming", tmp_path, "--rounds=30")

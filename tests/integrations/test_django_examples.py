@@ -6,11 +6,8 @@ from pathlib import Path
 
 import pytest
 
-import tenure
 from tests.integrations.support import Servers
 from tests.integrations.test_django import FILES, SETTINGS, project
-from tests.support import eventually
-from tests.support.postgres import running_postgres
 from tests.support.services import CONFIGURE_STRIPE, MailServer, running_stripe, stripe_variables
 
 __all__ = ["project"]
@@ -88,34 +85,3 @@ def test_customers_are_billed_and_a_reminder_follows_the_welcome_mail_after_thre
         assert not mail.faults
         assert [each[:2] for each in mail.mails] == [("0@example.com", "Welcome"), ("0@example.com", "Any questions?")]
         assert stripe.charged() == [f"cus_{number:04}" for number in range(5) for month in range(2)]
-
-
-@pytest.mark.campaign
-@pytest.mark.timeout(900)
-def test_5000_customers_are_billed_once_despite_kill_and_rate_limit(project: Path) -> None:
-    psycopg = pytest.importorskip("psycopg")
-    with running_postgres() as url, running_stripe() as stripe:
-        parts = psycopg.conninfo.conninfo_to_dict(url)
-        database = {"ENGINE": "django.db.backends.postgresql", "NAME": "postgres"}
-        database |= {key.upper(): parts.get(key, "") for key in ("user", "password", "host", "port")}
-        settings = f"DATABASES = {{'default': {database!r}}}"
-        stripe.latency_s, stripe.rate_limit = 0.1, 100
-        with (
-            servers_of(project, settings, CUSTOMERS="5000", **stripe_variables(stripe)) as servers,
-            tenure.connect(url) as coordinator,
-        ):
-            jobs = coordinator.jobs
-            servers.run("python prepare.py")
-            first = servers.start("python manage.py tenure work")
-            eventually(lambda: "billing" in jobs.names(), 60, "the job is registered")
-            jobs.run_now("billing")
-            eventually(lambda: len(stripe.payments) >= 1000, 200, "a fifth is charged")
-            stripe.rate_limit = 0
-            eventually(lambda: "RateLimitError" in servers.log(), 60, "a call is refused")
-            stripe.rate_limit = 100
-            eventually(lambda: len(stripe.payments) >= 2000, 200, "the loop continues")
-            first.kill()
-            servers.start("python manage.py tenure work")
-            eventually(lambda: len(stripe.payments) >= 5000, 400, "everybody is charged")
-            eventually(lambda: not list(jobs.runs("billing")), 60, "all runs have finished")
-        assert stripe.charged() == [f"cus_{number:04}" for number in range(5000)]

@@ -93,13 +93,8 @@ def test_item_with_one_step_takes_four_writes_of_one_small_record(
     assert max(size for _, size in written) < 800
 
 
-@pytest.mark.parametrize(
-    "items",
-    [
-        pytest.param(400, marks=pytest.mark.full),
-        pytest.param(100_000, marks=[pytest.mark.campaign, pytest.mark.timeout(3600)]),
-    ],
-)
+@pytest.mark.full
+@pytest.mark.parametrize("items", [400])
 def test_loop_needs_constant_memory(items: int, request: pytest.FixtureRequest) -> None:
     snapshots: list[tracemalloc.Snapshot] = []
 

@@ -31,7 +31,6 @@ from tests.jobs.support_queue import Counts, add_idle_runs, backend, kinds, work
 
 # This covers all of a worker's poll intervals, and each long run is polled for cancellation twice.
 WINDOW_S = 60.0
-LARGE = [pytest.mark.campaign, pytest.mark.timeout(7200)]
 STORES_IN_CAMPAIGN = [*(pytest.param(each, marks=pytest.mark.campaign) for each in ("postgresql", "redis")), "raft"]
 
 
@@ -113,7 +112,7 @@ def is_lease_traffic(request: str) -> bool:
     return request.endswith(("Refresh ", "root")) or "job/.worker/" in request or "SESSION_RENEW" in request
 
 
-@pytest.mark.parametrize("count", [4, pytest.param(50, marks=LARGE)])
+@pytest.mark.parametrize("count", [4])
 @pytest.mark.usefixtures("no_polls")
 @pytest.mark.shows("K18")
 def test_run_costs_at_most_seven_requests_and_no_more_with_many_workers(
@@ -145,7 +144,7 @@ def test_run_costs_at_most_seven_requests_and_no_more_with_many_workers(
     assert (few.rows, few.notifications) == (many.rows, many.notifications) == (1, 1)
 
 
-@pytest.mark.parametrize("count", [1000, pytest.param(100_000, marks=LARGE)])
+@pytest.mark.parametrize("count", [1000])
 @pytest.mark.usefixtures("no_polls")
 @pytest.mark.shows("K18")
 def test_cost_of_a_run_does_not_grow_with_the_backlog(

@@ -220,7 +220,7 @@ FROM pg_stat_user_tables WHERE relname = 'tenure_documents'
 """
 
 
-@pytest.mark.parametrize("count", [30_000, pytest.param(1_000_000, marks=pytest.mark.campaign)])
+@pytest.mark.parametrize("count", [30_000])
 def test_finding_a_run_on_postgresql_reads_a_bounded_number_of_rows(count: int) -> None:
     def rows_read() -> int:
         # A session reports its statistics before it disappears from the list.

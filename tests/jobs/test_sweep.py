@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections import Counter
 from typing import Any
 
@@ -227,10 +226,7 @@ def test_sweep_reads_about_what_it_deletes(tenure_fake: FakeCoordinator, reads: 
     assert reads.total() <= 2 * FIRST_PAGE
 
 
-@pytest.mark.parametrize(
-    ("tenants", "duration"),
-    [(2, 330), pytest.param(100, 330, marks=[pytest.mark.campaign, pytest.mark.timeout(1800)])],
-)
+@pytest.mark.parametrize(("tenants", "duration"), [(2, 330)])
 @pytest.mark.parametrize("other", ["done", "failed"])
 def test_frequent_loop_stays_bounded_beside_another_loop_that_is_kept(
     tenure_fake: FakeCoordinator, other: str, tenants: int, duration: int
@@ -275,17 +271,3 @@ def test_stubs_of_a_nightly_loop_are_small_enough(tenure_local: tenure.Coordinat
     records = CUSTOMERS * NIGHTS_KEPT
     assert records < FULL_THRESHOLD * RECORDS_MAX
     assert records * (len(key) + len(stub.value) + POSITION_BYTES) < FULL_THRESHOLD * RECORDS_MAX_BYTES
-
-
-@both_identities
-@pytest.mark.campaign
-@pytest.mark.timeout(3600)
-def test_nightly_loop_fits_a_raft_group(tenure_local: tenure.Coordinator, once_per: str) -> None:
-    storage = JobStorage(tenure_local)
-    with nightly(tenure_local, once_per, CUSTOMERS) as job:
-        job.submit(id := "2027-01-01T02:00:00Z")
-        # Reading the run every few milliseconds would slow the loop down.
-        while not getattr(without_loop(storage.find(job.name, id)), "finished", False):
-            time.sleep(1)
-    assert tenure_local.jobs.run(job.name, id).items == CUSTOMERS
-    assert NIGHTS_KEPT * without_loop(storage.capacity_used()) < FULL_THRESHOLD

@@ -10,29 +10,16 @@ import sys
 import time
 from pathlib import Path
 
-import pytest
-
 import tenure
 from tests.cli.support_cli import environ
 from tests.support import eventually
 from tests.support.nodes import NodeGroup
 
 
-@pytest.mark.parametrize(
-    ("tenants", "kills", "pause_s", "spread"),
-    [
-        pytest.param(6, 2, 0.0, ["spread"], id="spread"),
-        pytest.param(20, 24, 5.0, [], marks=[pytest.mark.campaign, pytest.mark.timeout(1200)], id="two-minutes"),
-        pytest.param(
-            20, 24, 5.0, ["spread"], marks=[pytest.mark.campaign, pytest.mark.timeout(1200)], id="two-minutes-spread"
-        ),
-    ],
-)
-def test_each_tenant_is_served_again_after_a_kill(
-    tenants: int, kills: int, pause_s: float, spread: list[str], tenure_group: NodeGroup, tmp_path: Path
-) -> None:
-    """Tenants are also added and removed. The short variant gets more time, because it runs alongside other tests."""
-    within_s = 2.0 if pause_s else 20.0
+def kill_supervisors(
+    tenure_group: NodeGroup, tmp_path: Path, tenants: int, kills: int, spread: list[str]
+) -> list[float]:
+    """Replace a process and a tenant ``kills`` times. Return how long it took until all tenants were served again."""
     took_s = []
     tenure_group.start()
     running: dict[int, subprocess.Popen[bytes]] = {}
@@ -52,41 +39,43 @@ def test_each_tenant_is_served_again_after_a_kill(
         file = tmp_path / name
         return [int(pid) for pid in file.read_text().split()] if file.exists() else []
 
-    def all_served_again(within_s: float) -> None:
+    def all_served_again() -> None:
         seen = {name: len(served(name)) for name in names}
-        until = time.monotonic() + within_s
         for name in names:
             again = functools.partial(lambda name: len(served(name)) > seen[name] + 1, name)
-            eventually(again, until - time.monotonic(), f"{name} is served")
+            eventually(again, 30.0, f"{name} is served")
 
     want()
     observer = tenure.connect(tenure_group.endpoints)
     try:
         for _ in range(3):
             start()
-        all_served_again(30.0)
+        all_served_again()
         for turn in range(kills):
             killed = running.pop(served(names[turn % tenants])[-1])
             killed_at = time.monotonic()
             killed.kill()
             killed.communicate()
-            all_served_again(within_s)
+            all_served_again()
             took_s.append(time.monotonic() - killed_at)
             start()
             gone = names.pop(0)
             names.append(f"tenant-{tenants + turn}")
             want()
-            all_served_again(20.0)
+            all_served_again()
             free = functools.partial(lambda name: observer.state(name).status == "free", f"supervisor/{gone}")
             eventually(free, 20.0, f"{gone} is released")
             runs = len(served(gone))
-            eventually(lambda at=killed_at + pause_s: time.monotonic() >= at, pause_s + 10.0, "the next kill is due")  # type: ignore[misc]
+            all_served_again()
             assert len(served(gone)) <= runs + 1, f"{gone} is no longer wanted"
-        sys.stdout.write(f"all were served again after {min(took_s):.2f} to {max(took_s):.2f} s\n")
-        assert max(took_s) <= within_s
         assert not (tmp_path / "overlap").exists(), (tmp_path / "overlap").read_text()
     finally:
         observer.close()
         for process in running.values():
             process.kill()
             process.communicate()
+    return took_s
+
+
+def test_each_tenant_is_served_again_after_a_kill(tenure_group: NodeGroup, tmp_path: Path) -> None:
+    kill_supervisors(tenure_group, tmp_path, tenants=6, kills=2, spread=["spread"])

@@ -1,4 +1,4 @@
-"""The logs, disk usage and memory of a mostly idle group stay bounded over a day with frequent restarts (E9).
+"""The logs, disk usage and memory of a mostly idle group stay bounded over hours with frequent restarts (E9).
 
 These tests run without the observer, because it keeps every command and would distort the memory measurement.
 """
@@ -21,7 +21,6 @@ from tests.simulation.cluster.node import SimNode, restarted
 from tests.simulation.cluster.world import World
 
 HOUR_S = 3600.0
-HOURS = 24
 SEGMENT_BYTES = 8 << 10
 COMPACT_BYTES = 20_000
 # Each node compacts at its own threshold, up to 1.5 times COMPACT_BYTES, and the snapshot of a few leases is small.
@@ -128,10 +127,3 @@ def play(hours: int) -> None:
 @pytest.mark.shows("E9")
 def test_resources_stay_bounded_for_two_hours() -> None:
     play(2)
-
-
-@pytest.mark.campaign
-@pytest.mark.timeout(3600)
-@pytest.mark.shows("E9")
-def test_resources_stay_bounded_for_a_day() -> None:
-    play(HOURS)

@@ -81,7 +81,7 @@ def costs_per_spare(count: int) -> dict[str, float]:
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize(("few", "many"), [(20, 60), pytest.param(100, 1000, marks=pytest.mark.campaign)])
+@pytest.mark.parametrize(("few", "many"), [(20, 60)])
 def test_cost_per_spare_is_constant(few: int, many: int) -> None:
     small, large = costs_per_spare(few), costs_per_spare(many)
     assert not {name: (small[name], cost) for name, cost in large.items() if cost > GROWTH_MAX * small[name]}

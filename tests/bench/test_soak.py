@@ -1,4 +1,4 @@
-"""Run real workers and nodes under random faults and check the history. The campaign does this for longer."""
+"""A short run of ``bench.soak``: real workers and nodes under random faults, and a check of their history."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.faults.soak import soak
+from bench.soak import soak
 from tests.simulation.history.recorder import save
 
 

@@ -1,4 +1,4 @@
-"""Run real workers and nodes under random faults: ``python -m tests.cluster.faults.soak --minutes 10 --seed N``.
+"""Run real workers and nodes under random faults: ``python -m bench.soak --minutes 10 --seed N``.
 
 There are three workloads. Three workers share a mutex and keep checking their lease. Two increment a counter that
 relies on the lease alone, which is allowed to lose increments. Two more increment a counter behind a fencing gate,
@@ -180,7 +180,7 @@ def _evaluate(result: SoakResult, workers: list[WorkerProcess], stores: dict[str
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m tests.cluster.faults.soak")
+    parser = argparse.ArgumentParser(prog="python -m bench.soak")
     parser.add_argument("--minutes", type=float, default=10.0)
     parser.add_argument("--seed", type=int, default=None, help="seed for choosing faults (default: random)")
     parser.add_argument(

@@ -1,0 +1,54 @@
+"""The complete runs of the benchmarks that end with a verdict."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from bench import preferred, soak
+from bench.capacity import costs, model, simulation
+from bench.capacity.__main__ import deviations, excessive_growth, runs_per_s
+from tests.bench import test_unattended, test_year
+from tests.support.seeds import first_seed
+
+
+@pytest.mark.timeout(3600)
+def test_thousand_workers_cost_at_most_fifteen_times_as_much_as_a_hundred() -> None:
+    few, many = (simulation.simulate(workers, runs_per_s(workers)) for workers in (100, 1000))
+    assert excessive_growth(few, many) == []
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("backend", model.BACKENDS)
+def test_requests_on_real_servers_match_the_formulas(backend: str) -> None:
+    measured, _ = costs.measure(backend, print)
+    assert deviations(measured) == []
+
+
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("store", ["postgresql", "raft", "redis"])
+def test_jobs_need_no_operator_in_the_full_run(store: str) -> None:
+    test_unattended.passes(store)
+
+
+@pytest.mark.timeout(1800)
+def test_group_needs_no_operator_in_the_whole_year(tmp_path: Path) -> None:
+    test_year.passes("bench.year", tmp_path, "--no-plot")
+
+
+@pytest.mark.timeout(1800)
+def test_twelve_replicas_form_one_group_thirty_times_in_a_row(tmp_path: Path) -> None:
+    test_year.passes("bench.year.forming", tmp_path, "--rounds=30")
+
+
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("kind", ["raft", "postgresql"])
+def test_best_living_processes_lead_through_a_hundred_events(kind: str) -> None:
+    assert preferred.run(kind, 100, first_seed())
+
+
+@pytest.mark.timeout(1800)
+def test_soak_with_every_fault(tmp_path: Path) -> None:
+    result = soak.soak(tmp_path, soak.COVERS_S, first_seed())
+    assert not result.violations, "\n".join(result.lines())
