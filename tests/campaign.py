@@ -1,120 +1,95 @@
-"""Explore new seeds of the simulations, the fuzzer and the soak test, and run the tests of the campaign tier."""
+"""Run the campaign tier: new seeds of the simulations, the fuzzer and the property tests, and the exhaustive tests.
+
+The campaign fails unless every one of its tests has run and passed, so a skipped test is a failure too.
+"""
 
 from __future__ import annotations
 
 import argparse
+import json
 import os
 import random
 import shlex
-import subprocess
 import sys
-import time
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Sequence
 
 import pytest
 
-from tests.simulation.runner import REPRODUCE
-from tests.support.seeds import first_seed
+from tests.simulation.runner import REPRODUCE, SIMULATIONS
 
-SHARES = {"raft": 2, "cluster": 3, "group": 2, "stores": 2, "jobs": 3, "fuzz": 1, "soak": 10, "tests": 7}
-"""The default minutes of each part. The soak test needs ten to inject every fault."""
-SEEDS_PER_PROCESS = 10**7
-PROGRESS_S = 30.0
+OTHER = "other"
+PARTS = (*SIMULATIONS, OTHER)
 
 
-def say(text: str) -> None:
-    sys.stdout.write(f"{text}\n")
-    sys.stdout.flush()
+class Outcomes:
+    """A pytest plugin that keeps track of the tests that have not passed."""
 
+    def __init__(self) -> None:
+        self.collected: set[str] = set()
+        self.passed: set[str] = set()
+        self.failed: set[str] = set()
 
-def commands(part: str, seed: int, minutes: float) -> list[str]:
-    """Return the modules to run in parallel, with their arguments."""
-    if part == "soak":
-        return [f"tests.cluster.faults.soak --minutes {minutes:g} --seed {seed}"]
-    command = f"tests.simulation {part} --minutes {minutes:g}"
-    if part == "fuzz":
-        command = f"tests.cluster.fuzz --seconds {60 * minutes:g}"
-    return [f"{command} --seed {seed + core * SEEDS_PER_PROCESS}" for core in range(os.cpu_count() or 1)]
+    @property
+    def not_reached(self) -> set[str]:
+        return self.collected - self.passed - self.failed
 
+    def pytest_xdist_node_collection_finished(self, ids: Sequence[str]) -> None:
+        self.collected.update(ids)
 
-def run(command: str) -> list[str]:
-    """Run a module, and return the commands that reproduce its failures."""
-    lines: list[str] = []
-    reported_at = time.monotonic()
-    arguments = [sys.executable, "-m", *command.split()]
-    with subprocess.Popen(arguments, stdout=subprocess.PIPE, text=True) as child:
-        assert child.stdout is not None
-        for line in child.stdout:
-            lines.append(line.rstrip())
-            if line.startswith(REPRODUCE) or time.monotonic() - reported_at >= PROGRESS_S:
-                reported_at = time.monotonic()
-                say(lines[-1])
-    if child.returncode == 0:
-        say(lines[-1])
-        return []
-    say("\n".join(lines))
-    return [line.removeprefix(REPRODUCE) for line in lines if line.startswith(REPRODUCE)] or [f"python -m {command}"]
-
-
-class TimedTests:
-    """A pytest plugin that shuffles the tests, and starts none after the time is up."""
-
-    def __init__(self, seed: int, minutes: float) -> None:
-        self._seed = seed
-        self._minutes = minutes
-        self._failed: set[str] = set()
-        self.not_reached = 0
-
-    def pytest_collection_finish(self, session: pytest.Session) -> None:
-        random.Random(self._seed).shuffle(session.items)
-        self._until = time.monotonic() + 60 * self._minutes
-
-    @pytest.hookimpl(tryfirst=True)
-    def pytest_runtest_setup(self) -> None:
-        if time.monotonic() >= self._until:
-            self.not_reached += 1
-            pytest.skip("not reached in time")
+    def pytest_collectreport(self, report: pytest.CollectReport) -> None:
+        # A module that skips itself has no tests to collect.
+        if report.skipped:
+            self.collected.add(report.nodeid)
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         if report.failed:
-            self._failed.add(report.nodeid)
+            self.failed.add(report.nodeid)
+        elif report.passed and report.when == "call":
+            self.passed.add(report.nodeid)
 
-    def run(self) -> list[str]:
-        """Run the campaign tier, and return the commands that reproduce its failures."""
-        os.environ["TEST_SEED"] = str(self._seed)
-        first_seed.cache_clear()
-        # An editable installation makes pytest take the package ``tests``, which is already imported, for a plugin.
-        arguments = ["--tier", "campaign", "-q", "-W", "ignore::pytest.PytestAssertRewriteWarning"]
-        if pytest.main(arguments, plugins=[self]) == pytest.ExitCode.OK:
-            return []
-        command = f"TEST_SEED={self._seed} python -m pytest --tier campaign"
-        return [f"{command} {shlex.quote(test)}" for test in sorted(self._failed)] or [command]
+
+def selection(parts: Sequence[str]) -> list[str]:
+    """Return the arguments with which pytest collects these parts."""
+    if OTHER in parts:
+        return ["tests", *(f"--ignore=tests/simulation/{name}" for name in SIMULATIONS if name not in parts)]
+    return [f"tests/simulation/{name}" for name in parts]
+
+
+def run(arguments: Sequence[str], seed: int, factor: int) -> int:
+    """Run the campaign tier's tests among ``arguments``, print a summary, and return the exit status."""
+    variables = {"TEST_SEED": str(seed), "TEST_SEED_FACTOR": str(factor)}
+    os.environ.update(variables)
+    outcomes = Outcomes()
+    # Some tests mostly wait, so there is one more process than there are cores.
+    options = ["--tier=campaign", f"--numprocesses={(os.cpu_count() or 1) + 1}", "--dist=worksteal", "--durations=20"]
+    # An editable installation makes pytest take the package ``tests``, which is already imported, for a plugin.
+    options += ["-W", "ignore::pytest.PytestAssertRewriteWarning"]
+    status = pytest.main([*options, *arguments], plugins=[outcomes])
+
+    command = " ".join([*(f"{name}={value}" for name, value in variables.items()), "python -m pytest --tier campaign"])
+    lines = [f"{REPRODUCE}{command} {shlex.quote(test)}" for test in sorted(outcomes.failed)]
+    lines += [f"not reached: {test}" for test in sorted(outcomes.not_reached)]
+    lines.append(
+        f"campaign with seed {seed}: {len(outcomes.passed - outcomes.failed)} passed, {len(outcomes.failed)} failed, "
+        f"{len(outcomes.not_reached)} not reached"
+    )
+    sys.stdout.write("".join(f"{line}\n" for line in lines))
+    return int(status != pytest.ExitCode.OK or bool(outcomes.not_reached))
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.campaign", description=__doc__)
-    parser.add_argument("--minutes", type=float, default=sum(SHARES.values()), help="default: %(default)s")
-    # The full tier starts at first_seed(), which is always far below this offset.
-    parser.add_argument("--seed", type=int, default=10**9 + first_seed(), help="default: derived from the commit")
-    parser.add_argument("--only", nargs="+", choices=SHARES, default=list(SHARES), help="the parts that share the time")
+    parser.add_argument("--seed", type=int, help="the first seed (default: a random one, which is printed)")
+    parser.add_argument("--factor", type=int, default=1, metavar="N", help="explore N times as many seeds")
+    parser.add_argument("--only", nargs="+", choices=PARTS, default=PARTS, help="run only these parts")
+    parser.add_argument("--list", action="store_true", help="print the parts as a JSON array, and exit")
     args = parser.parse_args()
-    summary = [f"== summary of seed {args.seed}"]
-    status = 0
-    for part in args.only:
-        minutes = args.minutes * SHARES[part] / sum(SHARES[each] for each in args.only)
-        say(f"== {part}: {minutes:.1f} minutes, seed {args.seed}")
-        note = ""
-        if part == "tests":
-            tests = TimedTests(args.seed, minutes)
-            failures = tests.run()
-            note = f", {tests.not_reached} not reached"
-        else:
-            with ThreadPoolExecutor(os.cpu_count()) as pool:
-                failures = [each for found in pool.map(run, commands(part, args.seed, minutes)) for each in found]
-        summary += [f"{part}: {len(failures)} failed{note}", *(f"  {REPRODUCE}{each}" for each in failures)]
-        status |= bool(failures)
-    say("\n".join(summary))
-    return status
+    if args.list:
+        sys.stdout.write(f"{json.dumps(PARTS)}\n")
+        return 0
+    if args.factor < 1:
+        parser.error(f"--factor must be at least 1, got {args.factor}")
+    return run(selection(args.only), random.randrange(10**9) if args.seed is None else args.seed, args.factor)
 
 
 if __name__ == "__main__":

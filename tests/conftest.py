@@ -15,6 +15,8 @@ from typing import Any
 
 import hypothesis
 import pytest
+from hypothesis.internal import constants_ast
+from hypothesis.internal.conjecture import providers
 
 import pytest_tenure
 from tenure.core.runtime import logs
@@ -22,7 +24,7 @@ from tests.support import stalls, tiers
 from tests.support.fake_time import repeatable_fake_time as repeatable_fake_time
 from tests.support.orphans import adopt_orphans as adopt_orphans
 from tests.support.postgres import postgres as postgres
-from tests.support.seeds import first_seed
+from tests.support.seeds import FIXED_SEED, first_seed
 from tests.support.tiers import pytest_collection_modifyitems as pytest_collection_modifyitems
 from tests.support.tiers import pytest_itemcollected as pytest_itemcollected
 
@@ -39,6 +41,10 @@ for number in (signal.SIGQUIT, signal.SIGHUP):
 # By default, Hypothesis fails a test if the machine stalls for a moment while it generates or runs an example.
 hypothesis.settings.register_profile("tenure", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow])
 hypothesis.settings.load_profile("tenure")
+# Hypothesis also tries the constants that it finds in the product's source, and has no setting against that. A fixed
+# seed would then give other examples after any commit.
+if first_seed() == FIXED_SEED:
+    vars(providers)["_get_local_constants"] = constants_ast.Constants
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

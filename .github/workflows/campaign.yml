@@ -1,4 +1,5 @@
-# The campaign tier. Each run explores new seeds, and prints the commands that reproduce its failures.
+# The campaign tier, and the tests of scale. Each run explores new seeds, and prints the commands that reproduce its
+# failures.
 name: Campaign
 
 on:
@@ -10,11 +11,32 @@ permissions:
   contents: read
 
 jobs:
+  plan:
+    runs-on: ubuntu-24.04
+    outputs:
+      parts: ${{ steps.list.outputs.parts }}
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - run: python -m pip install pytest
+      - id: list
+        run: |
+          parts="$(python -m tests.campaign --list)"
+          echo "parts=$parts" >>"$GITHUB_OUTPUT"
+
   campaign:
+    needs: plan
     strategy:
       fail-fast: false
       matrix:
-        parts: [raft cluster stores jobs fuzz soak, tests]
+        part: ${{ fromJSON(needs.plan.outputs.parts) }}
+        command: [tox -e campaign -- --factor 50 --only]
+        include:
+          - { part: bench/scale, command: tox -e scale -- }
     runs-on: ubuntu-24.04
     timeout-minutes: 360
     container:
@@ -30,4 +52,4 @@ jobs:
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: .ci/install-tools /opt/tools faults postgresql pgbouncer redis valkey && echo /opt/tools/bin >>"$GITHUB_PATH"
       - run: python -m pip install tox
-      - run: tox -e campaign -- --minutes 240 --seed "${GITHUB_RUN_NUMBER}000000000" --only ${{ matrix.parts }}
+      - run: ${{ matrix.command }} ${{ matrix.part }}

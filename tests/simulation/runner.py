@@ -7,15 +7,9 @@ from collections.abc import Iterable
 from importlib import import_module
 
 from tests.simulation.violation import Violation
-from tests.support.seeds import first_seed
 
 SIMULATIONS = ("raft", "cluster", "group", "stores", "jobs")
 REPRODUCE = "to reproduce: "
-
-
-def rotating_seeds(count: int) -> range:
-    """Return seeds that change with the commit. Assert nothing about them that an unlucky seed could break."""
-    return range(first_seed(), first_seed() + count)
 
 
 def run_seeds(name: str, profile: str, seeds: Iterable[int]) -> Counter[str]:

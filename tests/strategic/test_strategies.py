@@ -62,7 +62,7 @@ def view(*candidates: CandidateInfo, revision: int = 1, last_token: int = 0) -> 
 @pytest.mark.full
 @pytest.mark.parametrize("strategy", STRATEGIES, ids=repr)
 @given(views)
-@settings(max_examples=30, derandomize=True, database=None, deadline=None)
+@settings(max_examples=30)
 def test_every_strategy_satisfies_common_invariants(strategy: strategic.Strategy, candidates: Candidates) -> None:
     result = strategy.elect(candidates)
     everybody = {info.node_id: info for info in candidates}

@@ -1,22 +1,21 @@
-"""The seed of a test run. It is derived from the commit, so a commit always gets the same tests."""
+"""The seeds of a test run. They are fixed, except in a campaign, which sets the variables that are read here."""
 
 from __future__ import annotations
 
 import os
-import subprocess
-from functools import cache
-from pathlib import Path
+
+FIXED_SEED = 1000
 
 
-@cache
 def first_seed() -> int:
-    """Return ``TEST_SEED`` if it is set, or else a number from the commit's hash, or 0 outside a checkout."""
-    if chosen := os.environ.get("TEST_SEED"):
-        return int(chosen)
-    try:
-        commit = subprocess.check_output(
-            ["git", "rev-parse", "HEAD"], cwd=Path(__file__).parent, stderr=subprocess.DEVNULL
-        )
-    except (OSError, subprocess.CalledProcessError):
-        return 0
-    return int(commit[:7], 16)
+    return int(os.environ.get("TEST_SEED") or FIXED_SEED)
+
+
+def seed_factor() -> int:
+    """Return how many times their usual number of seeds the tests of the campaign tier explore."""
+    return int(os.environ.get("TEST_SEED_FACTOR") or 1)
+
+
+def seeds(count: int) -> range:
+    """Return consecutive seeds. Assert nothing about them that an unlucky seed could break."""
+    return range(first_seed(), first_seed() + count)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hypothesis
 import pytest
 
 TIERS = ("quick", "full", "campaign")
@@ -39,7 +40,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     deselected: list[pytest.Item] = []
     for item in items:
         codes = [code for mark in item.iter_markers("shows") for code in mark.args]
-        wanted = tier_of(item) in tiers and scenario in (None, *codes)
+        # The campaign runs the property tests again, with its own seed.
+        repeated = "campaign" in tiers and hypothesis.is_hypothesis_test(getattr(item, "obj", None))
+        wanted = (tier_of(item) in tiers or repeated) and scenario in (None, *codes)
         (selected if wanted else deselected).append(item)
     items[:] = selected
     config.hook.pytest_deselected(items=deselected)

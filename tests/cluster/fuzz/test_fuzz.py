@@ -6,6 +6,7 @@ import pytest
 
 from tests.cluster.fuzz.fuzzer import Found, Target, fuzz
 from tests.cluster.fuzz.targets import TARGETS
+from tests.support.seeds import first_seed, seed_factor
 
 RUNS = 1_500
 # Fewer runs, because each input replays the handshake up to each of its steps.
@@ -19,6 +20,14 @@ def test_parser_survives_mutated_input(name: str) -> None:
     report = fuzz(TARGETS[name], 0, lambda runs: runs >= enough)
     assert report.runs == enough
     assert report.kept > len(TARGETS[name].seeds()), "the fuzzer must find at least one new behavior"
+
+
+@pytest.mark.campaign
+@pytest.mark.timeout(600 * seed_factor())
+@pytest.mark.parametrize("name", TARGETS)
+def test_parser_survives_new_input(name: str) -> None:
+    enough = 20 * seed_factor() * (HANDSHAKES if name == "handshake" else RUNS)
+    fuzz(TARGETS[name], first_seed(), lambda runs: runs >= enough)
 
 
 def test_failure_includes_the_command_to_reproduce_it() -> None:

@@ -109,7 +109,7 @@ def continue_with_model(table: LeaseTable, generator: BatchGenerator) -> None:
 
 @pytest.mark.quick
 @given(st.binary(max_size=300))
-@settings(max_examples=300, derandomize=True, database=None, deadline=None)
+@settings(max_examples=300)
 @pytest.mark.shows("I7")
 def test_arbitrary_bytes_do_not_crash_apply(data: bytes) -> None:
     for table in (LeaseTable(), crowded(random.Random(1))[0]) if len(data) > 250 else (LeaseTable(),):
@@ -120,7 +120,7 @@ def test_arbitrary_bytes_do_not_crash_apply(data: bytes) -> None:
 
 
 @given(st.lists(st.binary(max_size=60), max_size=8), st.integers(-(2**63), 2**63 - 1))
-@settings(max_examples=300, derandomize=True, database=None, deadline=None)
+@settings(max_examples=300)
 @pytest.mark.shows("I7")
 def test_arbitrary_operations_match_model(operations: list[bytes], stamp: int) -> None:
     comparison = TableComparison([LeaseTable(), Model()])
@@ -130,7 +130,7 @@ def test_arbitrary_operations_match_model(operations: list[bytes], stamp: int) -
 
 @pytest.mark.quick
 @given(st.binary(max_size=300))
-@settings(max_examples=300, derandomize=True, database=None, deadline=None)
+@settings(max_examples=300)
 def test_arbitrary_bytes_are_rejected_as_snapshot(data: bytes) -> None:
     table = LeaseTable()
     with pytest.raises(ValueError, match="not a snapshot"):

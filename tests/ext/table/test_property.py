@@ -41,7 +41,7 @@ def play(rng: random.Random, batches: int) -> None:
 
 @pytest.mark.quick
 @given(st.randoms(use_true_random=False))
-@settings(max_examples=60, derandomize=True, database=None, deadline=None, suppress_health_check=QUIET)
+@settings(max_examples=60, suppress_health_check=QUIET)
 @pytest.mark.shows("I1", "I2", "I3", "I4", "I5", "I6", "I7", "I10")
 def test_table_and_model_agree_on_short_scripts(rng: random.Random) -> None:
     play(rng, 10)
@@ -65,7 +65,7 @@ def test_table_and_model_agree_on_long_scripts(seed: int) -> None:
 @pytest.mark.campaign
 @pytest.mark.timeout(900)
 @given(st.randoms(use_true_random=False))
-@settings(max_examples=2_000, derandomize=True, database=None, deadline=None, suppress_health_check=QUIET)
+@settings(max_examples=2_000, suppress_health_check=QUIET)
 @pytest.mark.shows("I1", "I2", "I3", "I4", "I5", "I6", "I7", "I10")
 def test_table_and_model_agree_on_many_short_scripts(rng: random.Random) -> None:
     play(rng, 20)

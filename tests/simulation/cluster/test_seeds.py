@@ -12,8 +12,9 @@ import pytest
 
 from tests.simulation.cluster.fault_coverage import not_covered
 from tests.simulation.cluster.run import PROFILES, run
-from tests.simulation.runner import rotating_seeds, run_seeds
+from tests.simulation.runner import run_seeds
 from tests.simulation.virtual.python_only import in_python
+from tests.support.seeds import seed_factor, seeds
 
 SHOWS = {"records": ["I10"], "electors": ["I8"], "impatient": ["C4", "C10"], "deaths": ["I8"]}
 ROOT = Path(__file__).resolve().parents[3]
@@ -31,8 +32,15 @@ def test_fixed_seeds(profile: str, seed: int) -> None:
 @pytest.mark.parametrize(
     "profile", [pytest.param(name, marks=pytest.mark.shows(*SHOWS.get(name, ()))) for name in PROFILES]
 )
-def test_rotating_seeds(profile: str) -> None:
-    run_seeds("cluster", profile, rotating_seeds(12 if profile == "all" else 3))
+def test_each_profile(profile: str) -> None:
+    run_seeds("cluster", profile, seeds(12 if profile == "all" else 3))
+
+
+@pytest.mark.campaign
+@pytest.mark.timeout(600 * seed_factor())
+@pytest.mark.parametrize("profile", PROFILES)
+def test_new_seeds(profile: str) -> None:
+    run_seeds("cluster", profile, seeds(12 * seed_factor()))
 
 
 @pytest.mark.campaign
@@ -46,8 +54,8 @@ def test_seeds_cover_every_fault() -> None:
     assert not_covered(counts) == []
 
 
-def _fingerprints(hash_seed: int, *seeds: int) -> list[str]:
-    code = _FINGERPRINTS.format(seeds="".join(f"{seed}," for seed in seeds))
+def _fingerprints(hash_seed: int, *order: int) -> list[str]:
+    code = _FINGERPRINTS.format(seeds="".join(f"{seed}," for seed in order))
     env = {**os.environ, "PYTHONHASHSEED": str(hash_seed)}
     played = subprocess.run([sys.executable, "-c", code], cwd=ROOT, env=env, capture_output=True, text=True, check=True)
     return played.stdout.split()

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from tests.simulation.group.run import PROFILES, play
-from tests.simulation.runner import rotating_seeds, run_seeds
+from tests.simulation.runner import run_seeds
+from tests.support.seeds import seed_factor, seeds
 
 
 @pytest.mark.quick
@@ -15,8 +16,15 @@ def test_fixed_seed(profile: str) -> None:
 
 
 @pytest.mark.parametrize("profile", PROFILES)
-def test_rotating_seeds(profile: str) -> None:
-    run_seeds("group", profile, rotating_seeds(2))
+def test_each_profile(profile: str) -> None:
+    run_seeds("group", profile, seeds(2))
+
+
+@pytest.mark.campaign
+@pytest.mark.timeout(600 * seed_factor())
+@pytest.mark.parametrize("profile", PROFILES)
+def test_new_seeds(profile: str) -> None:
+    run_seeds("group", profile, seeds(15 * seed_factor()))
 
 
 def test_a_seed_always_gives_the_same_run() -> None:

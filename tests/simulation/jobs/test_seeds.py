@@ -6,7 +6,8 @@ import pytest
 
 from tests.simulation.jobs.run import PROFILES
 from tests.simulation.jobs.world import WORLDS, World
-from tests.simulation.runner import rotating_seeds, run_seeds
+from tests.simulation.runner import run_seeds
+from tests.support.seeds import seed_factor, seeds
 
 
 @pytest.mark.quick
@@ -18,8 +19,15 @@ def test_fixed_seeds(profile: str) -> None:
 
 
 @pytest.mark.parametrize("profile", PROFILES)
-def test_rotating_seeds(profile: str) -> None:
-    run_seeds("jobs", profile, rotating_seeds(len(WORLDS) if profile == "transactions" else 3))
+def test_each_profile(profile: str) -> None:
+    run_seeds("jobs", profile, seeds(len(WORLDS) if profile == "transactions" else 3))
+
+
+@pytest.mark.campaign
+@pytest.mark.timeout(600 * seed_factor())
+@pytest.mark.parametrize("profile", PROFILES)
+def test_new_seeds(profile: str) -> None:
+    run_seeds("jobs", profile, seeds(15 * seed_factor()))
 
 
 @pytest.mark.parametrize("backend", ["store", "local"])

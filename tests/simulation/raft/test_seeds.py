@@ -6,7 +6,8 @@ import pytest
 
 from tests.simulation.raft.profiles import PROFILES
 from tests.simulation.raft.world import Simulation
-from tests.simulation.runner import rotating_seeds, run_seeds
+from tests.simulation.runner import run_seeds
+from tests.support.seeds import seed_factor, seeds
 
 QUICK = ("base", "storm", "wipe", "slowdisk", "members", "pieces")
 
@@ -17,16 +18,23 @@ QUICK = ("base", "storm", "wipe", "slowdisk", "members", "pieces")
 @pytest.mark.shows("I9")
 def test_fixed_seeds(profile: str) -> None:
     # The "quiet" profile commits so few entries that it needs more runs to be meaningful.
-    seeds = range(100, 108 if profile == "quiet" else 102)
-    counts = run_seeds("raft", profile, seeds)
-    assert counts["acknowledged"] > len(seeds)
-    assert counts["elections"] >= len(seeds)
+    fixed = range(100, 108 if profile == "quiet" else 102)
+    counts = run_seeds("raft", profile, fixed)
+    assert counts["acknowledged"] > len(fixed)
+    assert counts["elections"] >= len(fixed)
 
 
 @pytest.mark.parametrize("profile", PROFILES)
 @pytest.mark.shows("I9")
-def test_rotating_seeds(profile: str) -> None:
-    run_seeds("raft", profile, rotating_seeds(6))
+def test_each_profile(profile: str) -> None:
+    run_seeds("raft", profile, seeds(6))
+
+
+@pytest.mark.campaign
+@pytest.mark.timeout(600 * seed_factor())
+@pytest.mark.parametrize("profile", PROFILES)
+def test_new_seeds(profile: str) -> None:
+    run_seeds("raft", profile, seeds(25 * seed_factor()))
 
 
 def test_simulation_is_deterministic() -> None:
@@ -38,15 +46,3 @@ def test_simulation_is_deterministic() -> None:
     assert {name: node.drive.log for name, node in one.nodes.items()} == {
         name: node.drive.log for name, node in other.nodes.items()
     }
-
-
-def test_node_readded_on_old_connection_reports_its_log_again() -> None:
-    run_seeds("raft", "members", [1351])
-
-
-def test_votes_sent_before_restart_do_not_elect_node() -> None:
-    run_seeds("raft", "pieces", [1194])
-
-
-def test_removed_node_with_unapplied_addition_is_not_readded() -> None:
-    run_seeds("raft", "members", [1433])

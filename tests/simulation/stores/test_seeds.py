@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from tests.simulation.runner import rotating_seeds, run_seeds
+from tests.simulation.runner import run_seeds
 from tests.simulation.stores.run import PROFILES
+from tests.support.seeds import seed_factor, seeds
 
 
 @pytest.mark.quick
@@ -15,5 +16,12 @@ def test_fixed_seeds(profile: str) -> None:
 
 
 @pytest.mark.parametrize("profile", PROFILES)
-def test_rotating_seeds(profile: str) -> None:
-    run_seeds("stores", profile, rotating_seeds(10))
+def test_each_profile(profile: str) -> None:
+    run_seeds("stores", profile, seeds(10))
+
+
+@pytest.mark.campaign
+@pytest.mark.timeout(600 * seed_factor())
+@pytest.mark.parametrize("profile", PROFILES)
+def test_new_seeds(profile: str) -> None:
+    run_seeds("stores", profile, seeds(50 * seed_factor()))

@@ -1,0 +1,18 @@
+"""Seeds that have found a bug. When a campaign finds another one, add its seed here together with the fix."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.simulation.runner import run_seeds
+
+FOUND = {
+    "a node that is added again on its old connection reports its log again": ("raft", "members", 1351),
+    "votes that were sent before a restart do not elect the node": ("raft", "pieces", 1194),
+    "a removed node with an unapplied addition is not added again": ("raft", "members", 1433),
+}
+
+
+@pytest.mark.parametrize(("simulation", "profile", "seed"), FOUND.values(), ids=list(FOUND))
+def test_seed_that_found_a_bug(simulation: str, profile: str, seed: int) -> None:
+    run_seeds(simulation, profile, [seed])
