@@ -8,7 +8,10 @@ import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from tests.support import eventually
+
 ROOT = Path(__file__).resolve().parent.parent.parent
+WITHIN_S = 30.0
 
 
 def environ(extra: Mapping[str, str] | None = None) -> dict[str, str]:
@@ -35,6 +38,21 @@ def tenure(
         stdin=subprocess.DEVNULL,
         check=False,
     )
+
+
+def status_with_quorum(
+    arguments: Sequence[str], cwd: Path, *, env: Mapping[str, str] | None = None
+) -> subprocess.CompletedProcess[str]:
+    """Run ``tenure status`` until it succeeds. After any pause, a healthy group briefly reports no quorum."""
+    results: list[subprocess.CompletedProcess[str]] = []
+
+    def is_available() -> bool:
+        results.append(tenure(["status", *arguments], cwd, env=env))
+        return results[-1].returncode != 69
+
+    eventually(is_available, WITHIN_S, "the group has a quorum")
+    assert results[-1].returncode == 0, results[-1].stderr
+    return results[-1]
 
 
 def start(

@@ -234,7 +234,7 @@ def test_peer_from_another_cluster_is_rejected_on_both_sides(tmp_path: Path) -> 
             return seen is not None and seen.node_id == foreign.address and bool(seen.cluster_id)
 
         with other:
-            eventually(knows_its_cluster, 10.0, "a member of the other cluster knows its id")
+            eventually(knows_its_cluster, 30.0, "a member of the other cluster knows its id")
         for address in (node.address for node in rest):
             group.node(address).start()
         group.wait_ready()
@@ -246,6 +246,4 @@ def test_peer_from_another_cluster_is_rejected_on_both_sides(tmp_path: Path) -> 
         finally:
             foreign.kill()
         assert "Traceback" not in foreign.log()
-        status = leader.status()
-        assert status is not None
-        assert status.has_quorum, "the running cluster is unharmed"
+        group.wait_ready()

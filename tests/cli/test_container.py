@@ -8,7 +8,6 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
@@ -37,7 +36,6 @@ def test_sigterm_stops_command_running_as_pid_1(command: list[str], tmp_path: Pa
     line = [*command[:at], "--timeout", "60", *command[at:]]
     outside = subprocess.Popen([*IN_CONTAINER, sys.executable, "-m", "cluster", *line], cwd=tmp_path, env=environ())
     children = Path(f"/proc/{outside.pid}/task/{outside.pid}/children")
-    begun = time.monotonic()
     try:
 
         def ended() -> bool:
@@ -47,7 +45,6 @@ def test_sigterm_stops_command_running_as_pid_1(command: list[str], tmp_path: Pa
 
         eventually(ended, 30, "the process exits")
         assert outside.returncode == 128 + signal.SIGTERM
-        assert time.monotonic() - begun < 30
     finally:
         outside.kill()
         outside.wait()

@@ -104,11 +104,11 @@ def test_interrupted_demo_cleans_up(tmp_path: Path, scratch: dict[str, str], num
         assert any(moment in line for line in iter(demo.stdout.readline, ""))
         assert len(processes_of(tmp_path)) == 4
         os.kill(demo.pid, number)
-        assert demo.wait(10) == (-9 if number == signal.SIGKILL else 128 + number)
+        assert demo.wait(30) == (-9 if number == signal.SIGKILL else 128 + number)
         assert "Traceback" not in demo.communicate()[1]
     finally:
         demo.kill()
         demo.communicate()
-    eventually(lambda: processes_of(tmp_path) == [], 10.0, "the demo's nodes and workers have exited")
+    eventually(lambda: processes_of(tmp_path) == [], 30, "the demo's nodes and workers have exited")
     if number != signal.SIGKILL:
         assert list(tmp_path.iterdir()) == []

@@ -12,7 +12,9 @@ import tenure
 import tenure.types
 from tenure.cli.group.checks import CHECKS, GroupState
 from tenure.cluster.group.messages import Report
+from tests.cli.support_cli import WITHIN_S
 from tests.cli.support_cli import tenure as command
+from tests.support import eventually
 from tests.support.nodes import NodeGroup
 
 HEALTHY: dict[str, Any] = {
@@ -75,6 +77,13 @@ def test_nearly_expired_lease_is_reported() -> None:
     assert finding.text.startswith("report: more than 80% of the lease time has passed")
 
 
+def test_lease_that_may_not_survive_an_election_is_reported() -> None:
+    lease = tenure.types.LeaseInfo("short", 0, 1, "web-1:1", 2.0, 0.0, 2.0, 1, 7, False)
+    nodes = dict.fromkeys(ADDRESSES, HEALTHY)
+    (finding,) = [finding for check in CHECKS for finding in check(GroupState(ADDRESSES, nodes, [lease]))]
+    assert finding.text.startswith("short: the lease time is shorter than 3 s")
+
+
 def test_doctor_examines_a_real_group(tmp_path: Path) -> None:
     with NodeGroup(tmp_path) as group, tenure.connect(group.endpoints) as coordinator:
 
@@ -83,21 +92,19 @@ def test_doctor_examines_a_real_group(tmp_path: Path) -> None:
             assert result.returncode == status, result.stderr
             return [finding["text"] for finding in json.loads(result.stdout)["findings"]]
 
-        (same,) = texts()
-        assert same.endswith("run on the same machine, so they can fail together")
-        short = coordinator.acquire("short", lease_time=2, auto_extend=True)
+        # After any pause, a healthy group briefly reports no quorum.
+        same = "run on the same machine, so they can fail together"
+        eventually(lambda: [text.endswith(same) for text in texts()] == [True], WITHIN_S)
         holders = [
             coordinator.acquire("pool", max_leaders=2, metadata={"worker_version": version})
             for version in ("1.4.1", "1.4.2")
         ]
-        assert short is not None
         assert all(holders)
         killed, second = group.followers()
         killed.kill()
-        output = "\n".join(texts())
-        assert f"node {killed.address} did not respond" in output
-        assert "short: the lease time is shorter than 3 s" in output
-        assert "pool is held by workers with different versions: 1.4.1, 1.4.2" in output
+        silent = f"node {killed.address} did not respond"
+        versions = "pool is held by workers with different versions: 1.4.1, 1.4.2"
+        eventually(lambda: silent in (output := "\n".join(texts())) and versions in output, WITHIN_S)
         second.kill()
         shown = command(["doctor", "--connect", group.endpoints], tmp_path).stdout
         assert shown.startswith("error: The Raft group has no quorum, so it cannot grant leases\n    Start ")

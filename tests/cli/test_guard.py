@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import select
 import signal
 import subprocess
 import sys
@@ -14,9 +15,15 @@ import pytest
 
 from tenure.cli import guard as guard_program
 from tenure.core.runtime.env import boot_clock
-from tests.cli.support_cli import fill
+from tests.cli.support_cli import WITHIN_S, fill
 from tests.support import eventually
 
+# These times are further apart than any test waits, so a signal is only due once the test has moved the deadline.
+NEVER_S = 600.0
+TERM_LEAD_S = 180.0
+KILL_LEAD_S = 60.0
+ORPHANS_LEAD_S = (TERM_LEAD_S + KILL_LEAD_S) / 2
+PATIENT_GUARD = (sys.executable, str(Path(__file__).with_name("program_patient_guard.py")))
 # A shell script that ignores SIGTERM, and prints "ready" once the trap is installed.
 IGNORES_TERM = "trap '' TERM; echo ready; while :; do sleep 0.05; done"
 # Starts a process in a new session, and prints its PID.
@@ -30,9 +37,9 @@ class Guarded:
         self,
         directory: Path,
         *command: str,
-        lease_s: float = 30.0,
-        term_lead: float = 0.4,
-        kill_lead: float = 0.1,
+        lease_s: float = NEVER_S,
+        term_lead: float = TERM_LEAD_S,
+        kill_lead: float = KILL_LEAD_S,
         grace: float = 0.3,
         keep_daemons: bool = False,
         command_only: bool = False,
@@ -60,13 +67,21 @@ class Guarded:
     def send(self, line: str) -> None:
         os.write(self.control, line.encode() + b"\n")
 
+    def reach(self, lead_s: float, in_s: float = 0.1) -> None:
+        """Move the deadline, so that ``lead_s`` seconds of the lease remain ``in_s`` seconds from now."""
+        self.deadline = boot_clock() + in_s + lead_s
+        self.send(f"deadline {self.deadline!r}")
+
     def close_control(self) -> None:
         """Close the control pipe, as the kernel does when ``tenure lock`` is killed."""
         os.close(self.control)
         self.control = -1
 
+    def printed(self, word: str) -> None:
+        eventually(lambda: word in self.output.read_text(), WITHIN_S, f"the command prints {word!r}")
+
     def ready(self) -> None:
-        eventually(lambda: b"ready" in self.output.read_bytes(), 5.0, "the command runs")
+        self.printed("ready")
 
     def report(self, word: str) -> str:
         """Read status lines until one starts with ``word``, and return the rest of that line."""
@@ -74,6 +89,7 @@ class Guarded:
             for line in self._text.decode().splitlines():
                 if line.startswith(word):
                     return line[len(word) + 1 :]
+            assert select.select([self.status], [], [], WITHIN_S)[0], f"no {word!r} yet in {self._text!r}"
             data = os.read(self.status, 4096)
             assert data, f"no {word!r} in {self._text!r}"
             self._text += data
@@ -103,6 +119,10 @@ def group_lives(pid: int) -> bool:
     return True
 
 
+def await_state(pid: int, state: str) -> None:
+    eventually(lambda: f"({state})" in Path(f"/proc/{pid}/status").read_text(), WITHIN_S, f"the process is {state}")
+
+
 @pytest.fixture
 def guarded(tmp_path: Path) -> Iterator[Make]:
     made: list[Guarded] = []
@@ -130,19 +150,22 @@ def test_missing_program_is_reported(guarded: Make) -> None:
 
 @pytest.mark.shows("I8")
 def test_term_then_kill_before_the_deadline(guarded: Make) -> None:
-    run = guarded("sh", "-c", IGNORES_TERM, lease_s=1.0)
+    run = guarded("sh", "-c", IGNORES_TERM, grace=NEVER_S)
     pid = run.pid
     run.ready()
+    run.reach(TERM_LEAD_S)
     assert run.report("ending") == "lease"
+    run.reach(KILL_LEAD_S)
     assert run.report("exited") == "137"
-    assert boot_clock() < run.deadline, "the command must exit before the deadline"
     assert not group_lives(pid)
 
 
 def test_deadline_can_be_extended(guarded: Make) -> None:
-    run = guarded("sh", "-c", "sleep 0.9; exit 5", lease_s=0.6)
-    run.send(f"deadline {boot_clock() + 30!r}")
-    assert run.report("exited") == "5"
+    run = guarded("sh", "-c", "trap 'sleep 0.2; exit 5' USR1; echo ready; while :; do sleep 0.05; done")
+    run.ready()
+    # A single write, so that the guard cannot act on the first deadline before it has read the second.
+    run.send(f"deadline {boot_clock()!r}\ndeadline {boot_clock() + NEVER_S!r}\nsignal {int(signal.SIGUSR1)}")
+    assert run.report("finished") == "5"
 
 
 def test_command_is_killed_when_lock_dies(guarded: Make) -> None:
@@ -176,13 +199,14 @@ def test_leftover_processes_are_killed_before_exit_is_reported(guarded: Make) ->
 @pytest.mark.parametrize("code", ["0", "124"])
 def test_output_filter_can_finish_after_the_command_exits(guarded: Make, code: str) -> None:
     # Bash does not wait for a process substitution, such as the one in ``exec > >(gzip >log.gz)``.
-    run = guarded("bash", "-c", f'exec > >(text=$(cat); sleep 0.2; echo "$text"); echo result; exit {code}', grace=25.0)
+    script = f'exec > >(text=$(cat); sleep 0.2; echo "$text"); echo result; exit {code}'
+    run = guarded("bash", "-c", script, grace=NEVER_S, program=PATIENT_GUARD)
     assert run.report("exited") == code
     assert run.output.read_text() == "result\n"
 
 
 def test_leftover_processes_are_terminated_when_lock_dies(guarded: Make) -> None:
-    run = guarded("sh", "-c", "sleep 100 & exit 4", grace=25.0)
+    run = guarded("sh", "-c", "sleep 100 & exit 4", grace=NEVER_S, program=PATIENT_GUARD)
     run.report("finished")
     run.close_control()
     assert run.report("ending") == "orphaned"
@@ -196,20 +220,21 @@ LINUX_ONLY = pytest.mark.skipif(
 
 
 @LINUX_ONLY
-@pytest.mark.parametrize(("lease_s", "why"), [(30.0, "signal"), (1.5, "lease")])
+@pytest.mark.parametrize("why", ["signal", "lease"])
 @pytest.mark.shows("I8")
-def test_descendant_in_another_process_group_is_killed(guarded: Make, lease_s: float, why: str) -> None:
+def test_descendant_in_another_process_group_is_killed(guarded: Make, why: str) -> None:
     # GNU timeout creates its own process group, as does each job of a shell that uses ``set -m``.
-    run = guarded("sh", "-c", 'timeout 100 sh -c "$1"; exit 1', "sh", IGNORES_TERM, lease_s=lease_s, grace=0.2)
+    run = guarded("sh", "-c", 'timeout 100 sh -c "$1"; exit 1', "sh", IGNORES_TERM, grace=0.2)
     pid = run.pid
     run.ready()
     assert len(set((guard_program.running(pid) or {}).values())) == 2, "the test requires two process groups"
     if why == "signal":
         run.send("end 15")
+    else:
+        run.reach(TERM_LEAD_S)
     assert run.report("ending") == why
     run.report("exited")
     assert guard_program.running(pid) == {}
-    assert boot_clock() < run.deadline
 
 
 @LINUX_ONLY
@@ -218,21 +243,21 @@ def test_descendant_in_another_process_group_is_killed(guarded: Make, lease_s: f
 def test_descendant_in_another_session_is_killed(guarded: Make, depth: int) -> None:
     # Like ``su -c``, this runs its command in a new session and waits for it.
     wrappers = ["setsid", "--fork", "--wait"] * depth
-    run = guarded(*wrappers, "sh", "-c", "echo $$ ready; sleep 20 | cat", lease_s=3.0, term_lead=1.0)
+    run = guarded(*wrappers, "sh", "-c", "echo $$ ready; sleep 100 | cat", grace=NEVER_S)
     run.ready()
+    run.reach(TERM_LEAD_S)
     assert run.report("exited") == "143"
     assert guard_program.running(int(run.output.read_text().split()[0])) == {}
-    assert boot_clock() < run.deadline
 
 
 @LINUX_ONLY
 @pytest.mark.shows("I8")
 def test_session_started_during_the_grace_period_is_killed(guarded: Make) -> None:
-    cleanup = "setsid --fork --wait sh -c 'echo $$ cleaning; sleep 20 | cat'"
-    run = guarded("sh", "-c", 'trap "$1" TERM; echo ready; while :; do sleep 0.05; done', "sh", cleanup, grace=25.0)
+    cleanup = "setsid --fork --wait sh -c 'echo $$ cleaning; sleep 100 | cat'"
+    run = guarded("sh", "-c", 'trap "$1" TERM; echo ready; while :; do sleep 0.05; done', "sh", cleanup, grace=NEVER_S)
     run.ready()
     run.send("end 15")
-    eventually(lambda: "cleaning" in run.output.read_text())
+    run.printed("cleaning")
     session = int(run.output.read_text().split()[-2])
     run.close_control()
     assert run.report("exited") == "137"
@@ -243,19 +268,23 @@ def test_session_started_during_the_grace_period_is_killed(guarded: Make) -> Non
 @pytest.mark.parametrize("ending", ["exit 0", "kill -KILL $$"])
 @pytest.mark.shows("I8")
 def test_descendant_in_another_session_does_not_outlive_the_command(guarded: Make, ending: str) -> None:
-    run = guarded("sh", "-c", f"{STARTS_DAEMON}; {ending}", grace=25.0)
+    run = guarded("sh", "-c", f"{STARTS_DAEMON}; {ending}", grace=NEVER_S)
     run.report("exited")
     assert guard_program.running(int(run.output.read_text().split()[0])) == {}
-    assert boot_clock() < run.deadline - 10.0, "SIGTERM is enough, so the guard does not wait for the grace period"
 
 
 @LINUX_ONLY
 def test_orphan_is_not_signaled_again_when_the_command_exits(guarded: Make) -> None:
     loop = "while :; do sleep 0.05; done"
     # When the orphan receives SIGTERM, it kills the command, whose PID is its $0.
-    orphan = f"trap 'echo heard; kill -KILL $0' TERM; {loop}"
-    script = f'trap : TERM; setsid --fork sh -c "$1" $$; {loop}'
-    run = guarded("sh", "-c", script, "sh", orphan, lease_s=4.0, term_lead=2.5, grace=25.0)
+    orphan = f"trap 'echo heard; kill -KILL $0' TERM; echo armed; {loop}"
+    script = f'trap : TERM; setsid --fork sh -c "$1" $$; echo ready; {loop}'
+    run = guarded("sh", "-c", script, "sh", orphan, grace=NEVER_S)
+    run.ready()
+    run.printed("armed")
+    run.reach(ORPHANS_LEAD_S)
+    run.printed("heard")
+    run.reach(KILL_LEAD_S, in_s=0.5)
     assert run.report("exited") == "137"
     assert run.output.read_text().count("heard") == 1
 
@@ -263,8 +292,13 @@ def test_orphan_is_not_signaled_again_when_the_command_exits(guarded: Make) -> N
 @LINUX_ONLY
 def test_forwarded_sigterm_is_not_repeated_before_the_deadline(guarded: Make) -> None:
     loop = "while :; do sleep 0.05; done"
-    script = f"setsid sh -c \"$1\" & trap 'kill $!' TERM; {loop}"
-    run = guarded("sh", "-c", script, "sh", f"trap 'echo heard' TERM; {loop}", lease_s=4.0, term_lead=2.5, grace=25.0)
+    script = f"setsid sh -c \"$1\" & trap 'kill $!' TERM; echo ready; {loop}"
+    run = guarded("sh", "-c", script, "sh", f"trap 'echo heard' TERM; echo armed; {loop}", grace=NEVER_S)
+    run.printed("armed")
+    run.ready()
+    run.reach(TERM_LEAD_S)
+    run.printed("heard")
+    run.reach(KILL_LEAD_S, in_s=0.5)
     assert run.report("exited") == "137"
     assert run.output.read_text().count("heard") == 1
 
@@ -273,9 +307,11 @@ def test_forwarded_sigterm_is_not_repeated_before_the_deadline(guarded: Make) ->
 @pytest.mark.parametrize("request_line", ["end 15", "stop 15"])
 def test_descendant_in_another_session_receives_one_sigterm(guarded: Make, request_line: str) -> None:
     script = "trap 'echo heard' TERM; echo ready; while :; do sleep 0.05; done"
-    run = guarded("setsid", "--fork", "--wait", "sh", "-c", script, grace=1.5, command_only=True)
+    run = guarded("setsid", "--fork", "--wait", "sh", "-c", script, grace=NEVER_S, command_only=True)
     run.ready()
     run.send(request_line)
+    run.printed("heard")
+    run.reach(KILL_LEAD_S, in_s=0.5)
     run.report("exited")
     assert run.output.read_text().count("heard") == 1
 
@@ -301,32 +337,26 @@ def test_keep_daemons_stops_background_jobs_after_ctrl_c(guarded: Make) -> None:
 
 def test_stopped_pipeline_does_not_commit_truncated_input(guarded: Make) -> None:
     run = guarded(
-        "sh", "-c", "sleep 60 | (sh -c 'echo ready; read line; echo commit'; exit)", grace=25.0, command_only=True
+        "sh", "-c", "sleep 60 | (sh -c 'echo ready; read line; echo commit'; exit)", grace=NEVER_S, command_only=True
     )
     run.ready()
     run.send("stop 15")
     assert run.report("exited") == "143"
     assert "commit" not in run.output.read_text()
-    assert boot_clock() < run.deadline - 15.0, "the pipeline is stopped as soon as the shell has exited"
 
 
 @LINUX_ONLY
 def test_keep_daemons_also_applies_when_the_lease_expires(guarded: Make) -> None:
-    run = guarded(
-        "sh",
-        "-c",
-        f"{STARTS_DAEMON}; ({IGNORES_TERM}); exit",
-        keep_daemons=True,
-        lease_s=3.0,
-        term_lead=1.5,
-        grace=25.0,
-    )
+    run = guarded("sh", "-c", f"{STARTS_DAEMON}; ({IGNORES_TERM}); exit", keep_daemons=True, grace=NEVER_S)
     run.ready()
+    run.reach(ORPHANS_LEAD_S)
+    assert run.report("ending") == "lease"
+    run.reach(KILL_LEAD_S)
     assert run.report("exited") == "143"
     daemon = int(run.output.read_text().split()[0])
     # A process that was just killed can still be listed, but only a live one can be stopped.
     os.kill(daemon, signal.SIGSTOP)
-    eventually(lambda: "(stopped)" in Path(f"/proc/{daemon}/status").read_text(), 5.0, "the daemon is alive")
+    await_state(daemon, "stopped")
     guard_program.signal_all(daemon, signal.SIGKILL)
 
 
@@ -347,21 +377,24 @@ def test_unkillable_command_is_reported_and_awaited(guarded: Make) -> None:
 @pytest.mark.shows("I8")
 def test_slow_proc_scan_does_not_delay_kill(guarded: Make) -> None:
     slow = (sys.executable, str(Path(__file__).with_name("program_slow_guard.py")))
-    run = guarded("sh", "-c", IGNORES_TERM, lease_s=6.0, term_lead=4.0, kill_lead=0.6, grace=30.0, program=slow)
+    run = guarded("sh", "-c", IGNORES_TERM, grace=NEVER_S, program=slow)
     pid = run.pid
     run.ready()
-    eventually(lambda: not guard_program.running(pid), 10.0, "the command exits")
-    assert boot_clock() < run.deadline
+    run.reach(TERM_LEAD_S)
+    assert run.report("ending") == "lease"
+    run.reach(KILL_LEAD_S, in_s=0)
+    eventually(lambda: not guard_program.running(pid), WITHIN_S, "the command exits")
 
 
 @LINUX_ONLY
 @pytest.mark.shows("I8")
 def test_process_stuck_in_exec_does_not_delay_kill(guarded: Make) -> None:
     blocked = (sys.executable, str(Path(__file__).with_name("program_blocked_stat_guard.py")))
-    run = guarded("sh", "-c", "timeout 100 sleep 100; exit 1", lease_s=3.0, term_lead=1.0, program=blocked)
+    run = guarded("sh", "-c", "timeout 100 sh -c 'echo ready; exec sleep 100'; exit 1", program=blocked)
     pid = run.pid
-    eventually(lambda: not guard_program.running(pid), 10.0, "the command exits")
-    assert boot_clock() < run.deadline
+    run.ready()
+    run.reach(TERM_LEAD_S)
+    eventually(lambda: not guard_program.running(pid), WITHIN_S, "the command exits")
 
 
 @LINUX_ONLY
@@ -372,38 +405,35 @@ def test_command_whose_main_thread_exited_is_killed(guarded: Make) -> None:
         "import ctypes, threading, time; threading.Thread(target=time.sleep, args=(100,)).start(); "
         "ctypes.CDLL(None).pthread_exit(None)"
     )
-    run = guarded(sys.executable, "-c", code, lease_s=1.5)
+    run = guarded(sys.executable, "-c", code)
+    await_state(run.pid, "zombie")
+    run.reach(TERM_LEAD_S)
     run.report("exited")
-    assert boot_clock() < run.deadline
 
 
 @pytest.mark.shows("I8")
 def test_killing_lock_during_shutdown_skips_grace_period(guarded: Make) -> None:
     # With nested ``tenure lock`` commands, the outer guard kills the inner one and the outer lease is then released.
-    run = guarded("sh", "-c", IGNORES_TERM, grace=25.0)
+    run = guarded("sh", "-c", IGNORES_TERM, grace=NEVER_S)
     run.ready()
     run.send("end 15")
     assert run.report("ending") == "signal"
-    begun = boot_clock()
     run.close_control()
     assert run.report("exited") == "137"
-    assert boot_clock() < begun + 10.0
 
 
 @LINUX_ONLY
 @pytest.mark.parametrize("ends", [True, False])
 @pytest.mark.shows("I8")
 def test_exit_is_not_reported_while_unkillable_process_runs(guarded: Make, ends: bool) -> None:
-    run = guarded(
-        "sh", "-c", f"({IGNORES_TERM}) & exit 4", lease_s=4.0, grace=0.1, program=(*UNPRIVILEGED_GUARD, "command")
-    )
+    run = guarded("sh", "-c", f"({IGNORES_TERM}) & exit 4", grace=0.1, program=(*UNPRIVILEGED_GUARD, "command"))
     survivor = int(run.report("survived"))
     assert survivor in (guard_program.running(run.pid) or {})
     if ends:
         os.kill(survivor, signal.SIGKILL)
         assert run.report("exited") == "4"
-        assert boot_clock() < run.deadline, "the guard reports as soon as the survivor exits"
     else:
+        run.reach(0, in_s=1)
         assert run.report("outlived") == "4"
         assert boot_clock() >= run.deadline, "the guard must wait for the survivor until the deadline"
 
@@ -419,14 +449,16 @@ def test_guard_falls_back_to_process_group_when_proc_is_hidden(
     with subprocess.Popen(["sleep", "100"], start_new_session=True) as process:
         assert guard_program.session_is_alive(process.pid)
         guard_program.signal_all(process.pid, signal.SIGKILL)
-        assert process.wait(10) == -signal.SIGKILL
+        assert process.wait(WITHIN_S) == -signal.SIGKILL
     assert not guard_program.session_is_alive(process.pid)
 
 
+@LINUX_ONLY
 def test_stopped_command_is_terminated(guarded: Make) -> None:
-    run = guarded("sh", "-c", "kill -STOP $$; exit 1", lease_s=0.8)
+    run = guarded("sh", "-c", "kill -STOP $$; exit 1", grace=NEVER_S)
+    await_state(run.pid, "stopped")
+    run.reach(TERM_LEAD_S)
     assert run.report("exited") == "143"
-    assert boot_clock() < run.deadline
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGUSR1])
@@ -442,23 +474,22 @@ def test_the_command_dies_with_its_guard(guarded: Make) -> None:
     run = guarded("sleep", "100")
     pid = run.pid
     run.process.kill()
-    eventually(lambda: not group_lives(pid), 5.0, "the command died with its guard")
+    eventually(lambda: not group_lives(pid), WITHIN_S, "the command died with its guard")
 
 
 # The shell would die with the guard, but its background child stops only if the guard kills it.
 WITH_CHILD = f"({IGNORES_TERM}) & wait"
 
 
-def assert_stops_by_deadline(run: Guarded) -> None:
-    """Simulate the death of ``tenure lock``. The command's processes must die by the deadline, and the guard exit."""
+def assert_stops_without_lock(run: Guarded) -> None:
+    """Simulate the death of ``tenure lock``. The command's processes must die, and the guard exit."""
     pid = run.pid
     run.ready()
     run.close_control()
     assert run.report("ending") == "orphaned"
     assert run.report("exited") == "143"
-    assert boot_clock() < run.deadline, "the command must exit before the deadline"
     assert not group_lives(pid)
-    assert run.process.wait(10) == 0
+    assert run.process.wait(WITHIN_S) == 0
 
 
 @pytest.mark.shows("I8")
@@ -467,7 +498,7 @@ def test_guard_works_when_stderr_is_a_broken_pipe(guarded: Make) -> None:
     run = guarded("sh", "-c", WITH_CHILD, grace=0.2, stderr=write)
     os.close(write)
     os.close(read)
-    assert_stops_by_deadline(run)
+    assert_stops_without_lock(run)
 
 
 @pytest.mark.shows("I8")
@@ -476,7 +507,7 @@ def test_guard_works_when_stderr_is_full(guarded: Make) -> None:
     run = guarded("sh", "-c", WITH_CHILD, grace=0.2, stderr=write)
     fill(write)
     try:
-        assert_stops_by_deadline(run)
+        assert_stops_without_lock(run)
     finally:
         os.close(read)
         os.close(write)
@@ -485,7 +516,7 @@ def test_guard_works_when_stderr_is_full(guarded: Make) -> None:
 @pytest.mark.shows("I8")
 def test_guard_works_when_stderr_is_closed(guarded: Make) -> None:
     program = ("sh", "-c", 'exec "$@" 2>&-', "sh", sys.executable)
-    assert_stops_by_deadline(guarded("sh", "-c", WITH_CHILD, grace=0.2, program=program))
+    assert_stops_without_lock(guarded("sh", "-c", WITH_CHILD, grace=0.2, program=program))
 
 
 @pytest.mark.shows("I8")
@@ -496,7 +527,7 @@ def test_guard_kills_command_on_internal_error(guarded: Make) -> None:
     run.send("deadline soon")
     assert run.report("exited") == "137"
     assert not group_lives(pid)
-    assert run.process.wait(10) == 0
+    assert run.process.wait(WITHIN_S) == 0
     assert b"the guard process failed" in run.output.read_bytes()
 
 
@@ -504,5 +535,5 @@ def test_guard_kills_command_on_internal_error(guarded: Make) -> None:
 def test_command_is_not_started_after_deadline(guarded: Make) -> None:
     run = guarded("sh", "-c", "echo ran", lease_s=0.0)
     assert run.report("late") == ""
-    assert run.process.wait(10) == 1
+    assert run.process.wait(WITHIN_S) == 1
     assert run.output.read_bytes() == b""

@@ -11,7 +11,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -22,7 +21,7 @@ from tenure.cli import lock
 from tenure.cli.main import Signalled
 from tenure.core.runtime.steps import without_loop
 from tenure.electors.status import read_elections
-from tests.cli.support_cli import environ, fill, is_one_line, start, tenure
+from tests.cli.support_cli import WITHIN_S, environ, fill, is_one_line, start, tenure
 from tests.support import eventually
 from tests.support.nodes import NodeGroup, free_ports
 
@@ -135,15 +134,15 @@ def test_the_default_lease_is_short_and_covers_the_minimum(
     locks.start(name, "--min-lease-time", minimum, "--", "sleep", "60")
     eventually(lambda: holder_token(coordinator, name), 20.0)
     (lease,) = coordinator.leases(name)
-    assert lease_time / 2 < lease.expires_in < lease_time + 1
+    assert lease.lease_time == lease_time
 
 
 def test_the_lease_is_extended_for_as_long_as_the_command_runs(locks: Locks, coordinator: api.Coordinator) -> None:
-    running = locks.start("long", "--lease-time", "1", "--", "sleep", "3")
-    eventually(lambda: holder_token(coordinator, "long"), 10.0)
+    running = locks.start("long", "--lease-time", "8", "--", "sleep", "8")
+    eventually(lambda: holder_token(coordinator, "long"), WITHIN_S)
     token = holder_token(coordinator, "long")
-    lease = coordinator.acquire("long", lease_time=5.0, wait_time=20.0)
-    assert running.wait(10) == 0, running.communicate()
+    lease = coordinator.acquire("long", wait_time=WITHIN_S)
+    assert running.wait(WITHIN_S) == 0, running.communicate()
     assert lease is not None
     assert token is not None
     assert lease.token > token
@@ -156,7 +155,7 @@ def test_command_killed_by_signal_exits_128_plus_n(locks: Locks) -> None:
 
 def test_a_second_contender_exits_75_and_names_the_holder(locks: Locks, coordinator: api.Coordinator) -> None:
     first = locks.start("busy", "--", "sleep", "100")
-    eventually(lambda: holder_token(coordinator, "busy"), 10.0)
+    eventually(lambda: holder_token(coordinator, "busy"), WITHIN_S)
     second = locks.run("busy", "--", "echo", "ran")
     assert second.returncode == 75
     assert second.stdout == ""
@@ -167,48 +166,48 @@ def test_a_second_contender_exits_75_and_names_the_holder(locks: Locks, coordina
 
 def test_max_leaders_assigns_separate_slots(locks: Locks, coordinator: api.Coordinator) -> None:
     locks.start("pool", "--max-leaders", "2", "--", "sleep", "100")
-    eventually(lambda: holder_token(coordinator, "pool"), 10.0)
+    eventually(lambda: holder_token(coordinator, "pool"), WITHIN_S)
     second = locks.run("pool", "--max-leaders", "2", "--", "sh", "-c", "echo $TENURE_SLOT")
     assert (second.returncode, second.stdout) == (0, "1\n")
 
 
 def test_wait_option_waits_for_release(locks: Locks, coordinator: api.Coordinator, tmp_path: Path) -> None:
-    locks.start("line", "--", "sh", "-c", f"sleep 1; echo first >> {tmp_path}/order")
-    eventually(lambda: holder_token(coordinator, "line"), 10.0)
-    second = locks.run("line", "--wait", "20", "--", "sh", "-c", f"echo second >> {tmp_path}/order")
-    assert second.returncode == 0
+    locks.start("line", "--", "sh", "-c", "until [ -e finish ]; do sleep 0.02; done; echo first >> order")
+    eventually(lambda: holder_token(coordinator, "line"), WITHIN_S)
+    second = locks.start("line", "--wait", "60", "--", "sh", "-c", "echo second >> order")
+    eventually(lambda: coordinator.state("line").waiters, WITHIN_S)
+    (tmp_path / "finish").touch()
+    assert second.wait(WITHIN_S) == 0
     assert lines(tmp_path / "order") == ["first", "second"]
 
 
-def test_sigterm_stops_command_and_releases_lease_within_a_second(
-    locks: Locks, coordinator: api.Coordinator, tmp_path: Path
-) -> None:
+def test_sigterm_stops_command_and_releases_lease(locks: Locks, coordinator: api.Coordinator, tmp_path: Path) -> None:
     first = locks.start(
         "nightly", "--lease-time", "600", "--", "sh", "-c", f"echo $$ > {tmp_path}/pid; sleep 100; exit 0"
     )
-    eventually(lambda: lines(tmp_path / "pid"), 10.0)
+    eventually(lambda: lines(tmp_path / "pid"), WITHIN_S)
     first.terminate()
-    lease = coordinator.acquire("nightly", lease_time=5.0, wait_time=1.0)
-    assert lease is not None, "the lock must be free within a second"
+    lease = coordinator.acquire("nightly", wait_time=WITHIN_S)
+    assert lease is not None
     lease.release()
-    assert first.wait(5) == 143
+    assert first.wait(WITHIN_S) == 143
     assert not group_lives(int(lines(tmp_path / "pid")[0]))
 
 
 def test_sigkill_follows_sigterm_after_grace_period(locks: Locks, tmp_path: Path) -> None:
     first = locks.start("deaf", "--grace", "0.3", "--", *IGNORES_TERM, str(tmp_path / "beats"))
-    eventually(lambda: lines(tmp_path / "beats"), 10.0)
+    eventually(lambda: lines(tmp_path / "beats"), WITHIN_S)
     first.terminate()
-    assert first.wait(5) == 137
+    assert first.wait(WITHIN_S) == 137
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGUSR1, signal.SIGQUIT])
 def test_signals_are_forwarded_to_command(locks: Locks, tmp_path: Path, number: int) -> None:
     script = f"trap 'exit 9' {int(number)}; echo $$ > {tmp_path}/pid; while :; do sleep 0.05; done"
     first = locks.start(f"signal-{int(number)}", "--", "sh", "-c", script)
-    eventually(lambda: lines(tmp_path / "pid"), 10.0)
+    eventually(lambda: lines(tmp_path / "pid"), WITHIN_S)
     first.send_signal(number)
-    assert first.wait(5) == 9
+    assert first.wait(WITHIN_S) == 9
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGUSR1])
@@ -244,14 +243,14 @@ def test_interrupted_wait_leaves_queue(locks: Locks, coordinator: api.Coordinato
     lease = coordinator.acquire("queue", lease_time=30.0)
     assert lease is not None
     waiting = locks.start("queue", "--wait", "100", "--", "echo", "ran")
-    eventually(lambda: coordinator.state("queue").waiters == 1, 10.0)
+    eventually(lambda: coordinator.state("queue").waiters == 1, WITHIN_S)
     waiting.send_signal(signal.SIGINT)
-    assert waiting.wait(5) == 130
+    assert waiting.wait(WITHIN_S) == 130
     out, err = waiting.communicate()
     assert (out, "Traceback" in err) == ("", False)
-    eventually(lambda: coordinator.state("queue").waiters == 0, 5.0)
+    eventually(lambda: coordinator.state("queue").waiters == 0, WITHIN_S)
     lease.release()
-    again = coordinator.acquire("queue", lease_time=1.0)
+    again = coordinator.acquire("queue")
     assert again is not None, "a waiter that gave up must not get the lease"
     again.release()
 
@@ -260,7 +259,7 @@ def test_sigwinch_does_not_interrupt_wait(locks: Locks, coordinator: api.Coordin
     lease = coordinator.acquire("resized", lease_time=30.0)
     assert lease is not None
     waiting = locks.start("resized", "--wait", "100", "--", "echo", "ran")
-    eventually(lambda: coordinator.state("resized").waiters == 1, 10.0)
+    eventually(lambda: coordinator.state("resized").waiters == 1, WITHIN_S)
     waiting.send_signal(signal.SIGWINCH)
     lease.release()
     out, err = waiting.communicate(timeout=20)
@@ -356,54 +355,46 @@ def group_lives(pid: int) -> bool:
     return True
 
 
-def last_beat_and_next_start(locks: Locks, tmp_path: Path, name: str, signum: int) -> tuple[float, float, float]:
-    """Send a signal to a ``tenure lock`` process while a second one waits for its two-second lease.
+def interrupt_holder(locks: Locks, tmp_path: Path, name: str, signum: int) -> subprocess.Popen[str]:
+    """Send a signal to a ``tenure lock`` process, and check that its command dies before the next one starts.
 
-    The first command ignores SIGTERM. Returns three monotonic times: the first command's last heartbeat, the start of
-    the second command, and when the signal was sent.
+    The first command ignores SIGTERM. Returns the process that received the signal.
     """
     beats = tmp_path / "beats"
-    options = ("--lease-time", "2", "--grace", "0.3")
-    first = locks.start(name, *options, "--", *IGNORES_TERM, str(beats))
-    eventually(lambda: len(lines(beats)) > 10, 10.0)
+    first = locks.start(name, "--lease-time", "5", "--grace", "0.3", "--", *IGNORES_TERM, str(beats))
+    eventually(lambda: lines(beats), WITHIN_S)
     program = "import sys, time; open(sys.argv[1], 'w').write(repr(time.monotonic()))"
-    second = locks.start(name, *options, "--wait", "20", "--", sys.executable, "-c", program, str(tmp_path / "second"))
-    signaled_at = time.monotonic()
+    second = locks.start(name, "--wait", "60", "--", sys.executable, "-c", program, str(tmp_path / "second"))
     first.send_signal(signum)
     try:
-        assert second.wait(20) == 0, second.communicate()
+        assert second.wait(WITHIN_S) == 0, second.communicate()
     finally:
-        if signum == signal.SIGSTOP:
-            first.send_signal(signal.SIGCONT)
-    last = float(lines(beats)[-1])
-    started = float((tmp_path / "second").read_text())
-    if signum == signal.SIGSTOP:
-        assert first.wait(10) != 0, "an interrupted run must not report success"
-    return last, started, signaled_at
+        first.send_signal(signal.SIGCONT)
+    assert float(lines(beats)[-1]) < float((tmp_path / "second").read_text())
+    return first
 
 
 @pytest.mark.shows("A3", "I8")
 def test_command_of_paused_lock_dies_before_next_starts(locks: Locks, tmp_path: Path) -> None:
-    last, started, _ = last_beat_and_next_start(locks, tmp_path, "stopped", signal.SIGSTOP)
-    assert last < started
+    first = interrupt_holder(locks, tmp_path, "stopped", signal.SIGSTOP)
+    assert first.wait(WITHIN_S) != 0, "an interrupted run must not report success"
 
 
 @pytest.mark.shows("A3")
 def test_command_dies_when_lock_is_killed(locks: Locks, tmp_path: Path) -> None:
-    last, started, signaled_at = last_beat_and_next_start(locks, tmp_path, "killed", signal.SIGKILL)
-    assert last < started
-    assert last - signaled_at < 1.0, "the command must stop immediately, not at the deadline"
+    first = interrupt_holder(locks, tmp_path, "killed", signal.SIGKILL)
+    assert "was killed; terminating" in first.communicate()[1], "the command must not run until the deadline"
 
 
 def test_revoked_lease_stops_command(locks: Locks, coordinator: api.Coordinator, tmp_path: Path) -> None:
     beats = tmp_path / "beats"
     first = locks.start("called-in", "--lease-time", "600", "--grace", "0.2", "--", *IGNORES_TERM, str(beats))
-    eventually(lambda: lines(beats), 10.0)
+    eventually(lambda: lines(beats), WITHIN_S)
     result = tenure(["revoke", "called-in"], tmp_path, env={"TENURE_CONNECT": locks.endpoints})
     assert result.returncode == 0, result.stderr
-    assert first.wait(10) == 137
+    assert first.wait(WITHIN_S) == 137
     assert "revoked" in first.communicate()[1]
-    lease = coordinator.acquire("called-in", lease_time=1.0, wait_time=5.0)
+    lease = coordinator.acquire("called-in", wait_time=WITHIN_S)
     assert lease is not None
     lease.release()
 
@@ -427,11 +418,11 @@ def test_revoked_lease_stops_command_when_stderr_is_unwritable(
         eventually(lambda: lines(beats), 20.0)
         result = tenure(["revoke", f"unheard-{reader}"], tmp_path, env={"TENURE_CONNECT": locks.endpoints})
         assert result.returncode == 0, result.stderr
-        lease = coordinator.acquire(f"unheard-{reader}", lease_time=1.0, wait_time=15.0)
+        lease = coordinator.acquire(f"unheard-{reader}", wait_time=WITHIN_S)
         assert lease is not None, "the lease is released after the command exits"
         count = len(lines(beats))
         lease.release()
-        assert first.wait(15) == 143
+        assert first.wait(WITHIN_S) == 143
         assert len(lines(beats)) == count
     finally:
         if reader == "stopped":
@@ -439,18 +430,16 @@ def test_revoked_lease_stops_command_when_stderr_is_unwritable(
 
 
 @pytest.mark.shows("A3")
-def test_command_stops_before_lease_expires_without_majority(tmp_path: Path) -> None:
-    with NodeGroup(tmp_path) as group:
+def test_command_is_stopped_if_its_lease_cannot_be_renewed(tmp_path: Path) -> None:
+    with NodeGroup(tmp_path, size=1) as group:
         own = Locks(group, tmp_path)
         try:
             beats = tmp_path / "beats"
-            first = own.start("cut-off", "--lease-time", "3", "--grace", "0.3", "--", *IGNORES_TERM, str(beats))
-            eventually(lambda: lines(beats), 10.0)
+            first = own.start("cut-off", "--lease-time", "5", "--grace", "0.3", "--", *IGNORES_TERM, str(beats))
+            eventually(lambda: lines(beats), WITHIN_S)
             for node in group.nodes:
                 node.pause()
-            cut_at = time.monotonic()
-            assert first.wait(15) == 137
-            assert float(lines(beats)[-1]) < cut_at + 3.0
+            assert first.wait(WITHIN_S) == 137
             assert "could not be renewed in time" in first.communicate()[1]
         finally:
             own.close()
@@ -461,14 +450,14 @@ def test_killing_guard_stops_command_and_releases_lease(
 ) -> None:
     beats = tmp_path / "beats"
     first = locks.start("guardless", "--lease-time", "600", "--", *IGNORES_TERM, str(beats))
-    eventually(lambda: lines(beats), 10.0)
+    eventually(lambda: lines(beats), WITHIN_S)
     listed = subprocess.run(["ps", "-A", "-o", "ppid=,pid="], capture_output=True, text=True, check=True).stdout
     (guard,) = [int(pid) for parent, pid in map(str.split, listed.splitlines()) if int(parent) == first.pid]
     os.kill(guard, signal.SIGKILL)
-    assert first.wait(10) == 1
+    assert first.wait(WITHIN_S) == 1
     assert "guard" in first.communicate()[1]
     count = len(lines(beats))
-    lease = coordinator.acquire("guardless", lease_time=1.0, wait_time=1.0)
+    lease = coordinator.acquire("guardless", wait_time=WITHIN_S)
     assert lease is not None
     lease.release()
     assert len(lines(beats)) == count

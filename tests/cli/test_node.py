@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 import tenure as api
-from tests.cli.support_cli import fill, is_one_line, start, tenure
+from tests.cli.support_cli import WITHIN_S, fill, is_one_line, start, status_with_quorum, tenure
 from tests.contract.support_forms import ThreadCall
 from tests.support import eventually
 from tests.support.nodes import NodeGroup, free_ports
@@ -61,7 +61,7 @@ def test_a_node_stops_cleanly(tmp_path: Path, number: int) -> None:
     (port,) = free_ports(1)
     with running(["--listen", f"127.0.0.1:{port}", "--single"], tmp_path) as process:
         process.send_signal(number)
-        assert process.wait(10) == 0
+        assert process.wait(WITHIN_S) == 0
         assert process.stderr is not None
         assert "Traceback" not in process.stderr.read()
     assert (tmp_path / "tenure-data" / f"127.0.0.1:{port}").is_dir()
@@ -87,7 +87,7 @@ def test_options_come_from_the_environment(tmp_path: Path) -> None:
         process.terminate()
         assert process.stderr is not None
         lines = [json.loads(line) for line in process.stderr.read().splitlines()]
-        assert process.wait(10) == 0
+        assert process.wait(WITHIN_S) == 0
     assert lines
     assert {"time", "level", "logger", "event"} <= set(lines[0])
     assert not list(tmp_path.iterdir()), "an ephemeral node stores nothing"
@@ -103,7 +103,7 @@ def test_node_accepts_only_clients_with_correct_secret(tmp_path: Path) -> None:
         good = tenure(["status", "--connect", address, "--secret-file", "secret"], tmp_path)
         assert good.returncode == 0, good.stderr
         for more in ([], ["--secret-file", "other"]):
-            bad = tenure(["status", "--connect", address, "--timeout", "1", *more], tmp_path)
+            bad = tenure(["status", "--connect", address, *more], tmp_path)
             assert bad.returncode == 1
             assert is_one_line(bad.stderr), bad.stderr
             assert "secret" in bad.stderr
@@ -178,16 +178,18 @@ def test_waiting_node_logs_missing_peers(tmp_path: Path) -> None:
 
 
 def test_status_shows_members_leader_and_quorum(group: NodeGroup, tmp_path: Path) -> None:
-    text = tenure(["status", "--connect", group.endpoints], tmp_path)
-    assert text.returncode == 0, text.stderr
-    leader = group.leader().address
-    assert f"Raft leader   {leader}" in text.stdout
-    assert "quorum        yes" in text.stdout
-    assert all(node.address in text.stdout for node in group.nodes)
-    found = json.loads(tenure(["status", "--connect", group.endpoints, "--json"], tmp_path).stdout)
-    assert found["leader"] == leader
+    def status(*options: str) -> str:
+        return status_with_quorum(["--connect", group.endpoints, *options], tmp_path).stdout
+
+    text = status()
+    assert "quorum        yes" in text
+    assert all(node.address in text for node in group.nodes)
+    found = json.loads(status("--json"))
     assert found["has_quorum"] is True
     assert {member["node_id"] for member in found["members"]} == {node.address for node in group.nodes}
+    # The leader may change between two calls.
+    eventually(lambda: f"Raft leader   {group.leader().address}" in status(), WITHIN_S)
+    eventually(lambda: json.loads(status("--json"))["leader"] == group.leader().address, WITHIN_S)
 
 
 def test_leases_shows_who_holds_what(group: NodeGroup, tmp_path: Path) -> None:
@@ -224,7 +226,7 @@ def test_leases_watch_prints_events_until_interrupted(group: NodeGroup, tmp_path
         assert watching.stdout is not None
         assert json.loads(watching.stdout.readline()) == {"leases": []}
         with api.connect(group.endpoints) as coordinator:
-            lease = coordinator.acquire("watched", lease_time=5.0, node_id="host-a:1")
+            lease = coordinator.acquire("watched", node_id="host-a:1")
             assert lease is not None
             lease.release()
         granted, released = (json.loads(watching.stdout.readline()) for _ in range(2))
@@ -234,7 +236,7 @@ def test_leases_watch_prints_events_until_interrupted(group: NodeGroup, tmp_path
         assert granted["cluster_time"] <= released["cluster_time"]
         assert abs(datetime.fromisoformat(granted["at"]).timestamp() - time.time()) < 60
         watching.send_signal(signal.SIGINT)
-        assert watching.wait(10) == 130
+        assert watching.wait(WITHIN_S) == 130
         assert watching.stderr is not None
         assert watching.stderr.read() == ""
     finally:
@@ -318,11 +320,11 @@ def test_revoke_frees_lease_immediately_only_with_force(group: NodeGroup, tmp_pa
         assert lease is not None
         marked = tenure(["revoke", "revoked", "--connect", group.endpoints, "--json"], tmp_path)
         assert json.loads(marked.stdout) == {"name": "revoked", "revoked": 1}
-        eventually(lambda: lease.confidence == "lost", 5.0, "the holder is notified")
-        assert coordinator.acquire("revoked", lease_time=1.0) is None
+        eventually(lambda: lease.confidence == "lost", WITHIN_S, "the holder is notified")
+        assert coordinator.acquire("revoked") is None
         freed = tenure(["revoke", "revoked", "--connect", group.endpoints, "--force"], tmp_path)
         assert freed.stdout == "1 lease of revoked revoked\n"
-        again = coordinator.acquire("revoked", lease_time=1.0)
+        again = coordinator.acquire("revoked")
         assert again is not None
         again.release()
 
@@ -338,8 +340,8 @@ def test_status_without_majority_exits_69(tmp_path: Path) -> None:
             result = tenure(["status", "--connect", alive.address, "--timeout", "2"], tmp_path)
             return result.returncode == 69
 
-        eventually(unavailable, 15.0, "the remaining node reports that it has no majority")
-        text = tenure(["status", "--connect", alive.address, "--timeout", "2"], tmp_path)
+        eventually(unavailable, WITHIN_S, "the remaining node reports that it has no majority")
+        text = tenure(["status", "--connect", alive.address, "--timeout", "20"], tmp_path)
         assert "quorum        no" in text.stdout or is_one_line(text.stderr)
         known = text.stdout.splitlines()[0]
         alive.kill()
@@ -398,7 +400,7 @@ def test_node_serves_when_stdout_is_unwritable(tmp_path: Path, trouble: str) -> 
             lease.release()
             # The node prints its "ready" line shortly after a Raft leader is elected, so make another request.
             eventually(
-                lambda: coordinator.acquire("another", lease_time=0.1) is not None, 5.0, "the node keeps serving"
+                lambda: coordinator.acquire("another", lease_time=0.1) is not None, WITHIN_S, "the node keeps serving"
             )
         process.send_signal(signal.SIGTERM)
         assert process.wait(20) == 0, (tmp_path / "log").read_text()

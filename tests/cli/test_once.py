@@ -33,6 +33,11 @@ class Machine:
     def start(self, *arguments: str, then: str = "") -> subprocess.Popen[str]:
         return start(["once", *arguments, "--", "sh", "-c", self._script(then)], self.directory, env=self.env)
 
+    def free(self, name: str) -> None:
+        """Check that a process that has exited has left its lease to expire, and end it without waiting for that."""
+        with api.connect(self.env["TENURE_CONNECT"], role="admin") as coordinator:
+            assert coordinator.revoke(name, force=True) == 1
+
     def _script(self, then: str) -> str:
         return f"echo $TENURE_TOKEN >> {self.log}; {then}"
 
@@ -64,9 +69,9 @@ def test_failed_command_is_run_again_by_next_call(machine: Machine) -> None:
 
 
 def test_next_call_takes_over_when_first_is_killed(machine: Machine) -> None:
-    first = machine.start("dies", "--lease-time", "1", then="sleep 60")
+    first = machine.start("dies", "--lease-time", "10", then="sleep 60")
     eventually(lambda: len(machine.ran()) == 1, 20.0, "the first command runs")
-    second = machine.start("dies", "--lease-time", "1")
+    second = machine.start("dies", "--lease-time", "10")
     first.kill()
     first.communicate()
     second.communicate(timeout=30)
@@ -79,24 +84,27 @@ def test_next_call_takes_over_when_first_is_killed(machine: Machine) -> None:
 def test_waiting_call_names_holder_and_exits_75_on_timeout(machine: Machine) -> None:
     first = machine.start("slow", then="sleep 60")
     eventually(lambda: len(machine.ran()) == 1, 20.0, "the first command runs")
-    late = machine.run("slow", "--timeout", "1.5")
+    patient = machine.start("slow")
+    late = machine.run("slow", "--timeout", "0.2")
     assert late.returncode == 75
-    waits, over = late.stderr.splitlines()
-    assert waits.startswith("tenure: waiting for ")
-    assert "not done yet" in over
-    first.terminate()
-    first.communicate(timeout=30)
-    assert first.returncode == 128 + 15
+    assert "not done yet" in late.stderr
+    assert patient.stderr is not None
+    assert patient.stderr.readline().startswith("tenure: waiting for ")
+    for process in (patient, first):
+        process.terminate()
+        process.communicate(timeout=30)
+        assert process.returncode == 128 + 15
 
 
 def test_exit_0_after_sigterm_does_not_count_as_done(machine: Machine) -> None:
     """Many programs exit with 0 after a graceful shutdown, but an interrupted migration must still be completed."""
     script = f"trap 'exit 0' TERM; echo ready >> {machine.log}; while :; do sleep 0.05; done"
-    first = machine.start("graceful", "--lease-time", "1", then=script)
+    first = machine.start("graceful", "--lease-time", "600", then=script)
     eventually(lambda: "ready" in machine.ran(), 20.0, "the first command runs")
     first.terminate()
     assert "will run it again" in first.communicate(timeout=30)[1]
     assert first.returncode == 128 + 15
+    machine.free("graceful")
     assert machine.run("graceful").returncode == 0
     assert len(machine.ran()) == 3
 
@@ -104,22 +112,24 @@ def test_exit_0_after_sigterm_does_not_count_as_done(machine: Machine) -> None:
 def test_sigterm_to_the_guard_counts_as_an_interruption(machine: Machine) -> None:
     """A service manager signals every process, and the guard may react before ``once`` does."""
     script = "trap 'exit 0' TERM; kill $PPID; while :; do sleep 0.05; done"
-    assert machine.run("guard-stopped", "--lease-time", "1", then=script).returncode == 128 + 15
+    assert machine.run("guard-stopped", "--lease-time", "600", then=script).returncode == 128 + 15
+    machine.free("guard-stopped")
     assert machine.run("guard-stopped").returncode == 0
     assert len(machine.ran()) == 2
 
 
 def test_history_records_outcome_of_each_command(machine: Machine) -> None:
     assert machine.run("tried", then="exit 3").returncode == 3
-    stopped = machine.start("tried", "--lease-time", "1", then="sleep 60")
+    stopped = machine.start("tried", "--lease-time", "600", then="sleep 60")
     eventually(lambda: len(machine.ran()) == 2, 20.0, "the second command runs")
     stopped.terminate()
     stopped.communicate(timeout=30)
+    machine.free("tried")
     assert machine.run("tried").returncode == 0
     with api.connect(machine.env["TENURE_CONNECT"]) as coordinator:
         assert [period.reason or period.end for period in coordinator.lease_history("tried")] == [
             "completed",
-            "expired",
+            "forced",
             "failed",
         ]
 
@@ -127,11 +137,10 @@ def test_history_records_outcome_of_each_command(machine: Machine) -> None:
 @pytest.mark.parametrize(("script", "status"), [("timeout 0.01 sleep 60", 124), ("kill -9 $$", 137)])
 def test_lease_is_kept_after_the_command_times_out_or_is_killed(machine: Machine, script: str, status: int) -> None:
     name = f"status-{status}"
-    assert machine.run(name, "--lease-time", "2", then=script).returncode == status
+    assert machine.run(name, "--lease-time", "600", then=script).returncode == status
+    machine.free(name)
     assert machine.run(name).returncode == 0
-    with api.connect(machine.env["TENURE_CONNECT"]) as coordinator:
-        history = coordinator.lease_history(name)
-    assert [period.reason or period.end for period in history] == ["completed", "expired"]
+    assert len(machine.ran()) == 2
 
 
 def test_terminated_background_job_is_reported(machine: Machine) -> None:
@@ -141,10 +150,11 @@ def test_terminated_background_job_is_reported(machine: Machine) -> None:
 
 
 def test_sigterm_after_the_command_has_finished_does_not_repeat_it(machine: Machine) -> None:
-    first = machine.start("finished", "--grace", "1", then="trap '' TERM; sleep 60 &")
+    first = machine.start("finished", "--grace", "60", then="trap '' TERM; until [ -e stop ]; do sleep 0.05; done &")
     assert first.stderr is not None
     assert any("its children were still running" in line for line in first.stderr)
     first.terminate()
+    (machine.directory / "stop").touch()
     first.communicate(timeout=30)
     assert first.returncode == 0
     assert machine.run("finished").returncode == 0

@@ -17,7 +17,8 @@ import pytest
 from tenure import connect
 from tenure.cluster.net.tls import Tls
 from tenure.errors import AuthenticationError, UsageError
-from tests.cli.support_cli import is_one_line, tenure
+from tests.cli.support_cli import WITHIN_S, is_one_line, status_with_quorum, tenure
+from tests.support import eventually
 from tests.support.certificates import HOST, Authority, options
 from tests.support.nodes import NodeGroup
 
@@ -65,6 +66,12 @@ class SecuredGroup:
         self.outputs += [result.stdout, result.stderr]
         return result.returncode, result.stdout, result.stderr
 
+    def status(self) -> Any:
+        line = ["--json", "--connect", self.group.endpoints, "--secret-file", self.user, *options(self.client)]
+        result = status_with_quorum(line, self.directory)
+        self.outputs += [result.stdout, result.stderr]
+        return json.loads(result.stdout)
+
 
 @pytest.fixture(scope="module")
 def secured_group(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecuredGroup]:
@@ -76,9 +83,7 @@ def secured_group(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecuredG
 @pytest.mark.shows("G6")
 def test_each_role_can_run_its_commands(secured_group: SecuredGroup) -> None:
     assert secured_group.run("lock", "job", "--", "true", secrets=secured_group.user, tls=secured_group.client)[0] == 0
-    status, out, _ = secured_group.run("status", "--json", secrets=secured_group.user, tls=secured_group.client)
-    assert status == 0
-    assert json.loads(out)["has_quorum"]
+    assert secured_group.status()["has_quorum"]
     status, out, err = secured_group.run("revoke", "job", secrets=secured_group.operator, tls=secured_group.client)
     assert (status, out) == (0, "0 leases of job revoked\n"), err
 
@@ -105,9 +110,7 @@ def test_rejected_client_gets_one_line_error(secured_group: SecuredGroup) -> Non
         assert (returned, out) == (status, ""), err
         assert is_one_line(err), err
         assert text in err
-    assert secured_group.run("status", secrets=secured_group.user, tls=secured_group.client)[0] == 0, (
-        "the group is unharmed"
-    )
+    assert secured_group.status()["has_quorum"], "the group is unharmed"
 
 
 @pytest.mark.shows("G3")
@@ -135,12 +138,11 @@ def test_credentials_can_come_from_environment(secured_group: SecuredGroup, monk
         "TENURE_TLS_KEY": secured_group.client.key,
         "TENURE_TLS_CA": secured_group.client.ca,
     }
-    result = tenure(["status"], secured_group.directory, env=variables)
-    assert result.returncode == 0, result.stderr
+    status_with_quorum([], secured_group.directory, env=variables)
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
     with connect(timeout=30) as coordinator:
-        assert coordinator.status().has_quorum
+        eventually(lambda: coordinator.status().has_quorum, WITHIN_S)
     with pytest.raises(AuthenticationError, match="different secrets"):
         connect(secret="an argument counts first", timeout=30)
     with pytest.raises(AuthenticationError, match=r"requires a secret.*secret= or --secret-file"):

@@ -12,7 +12,7 @@ import tenure
 
 TRY_EVERY_S = 0.25
 WORK_S = 0.2
-OPTIONS = tenure.ElectionOptions(wait_time=0, lease_time=1.0, min_lease_time=0.8)
+OPTIONS = tenure.ElectionOptions(wait_time=0, lease_time=10.0, min_lease_time=0.8)
 
 
 def note(*words: object) -> None:

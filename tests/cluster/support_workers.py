@@ -12,10 +12,9 @@ from pathlib import Path
 from tenure.core.runtime.env import boot_clock
 from tests.cli.support_cli import environ
 from tests.cluster.support_run_log import Run, check_runs, read_runs
-from tests.support import eventually
 
 ROOT = Path(__file__).resolve().parents[2]
-ENDS_WITHIN_S = 10.0
+ENDS_WITHIN_S = 30.0
 
 
 class Worker:
@@ -93,22 +92,6 @@ def working(workers: Sequence[Worker]) -> Iterator[None]:
 
 def all_runs(workers: Sequence[Worker]) -> list[Run]:
     return sorted((run for worker in workers for run in worker.runs()), key=lambda run: run.start)
-
-
-def next_run_after(workers: Sequence[Worker], moment: float, within_s: float) -> Run:
-    """Wait for the first run that begins after ``moment`` and return it."""
-    found: list[Run] = []
-
-    def has_new_run() -> bool:
-        found[:] = [run for run in all_runs(workers) if run.start > moment]
-        return bool(found)
-
-    eventually(
-        has_new_run,
-        within_s,
-        "a run after the kill; worker output:\n" + "\n".join(worker.output() for worker in workers),
-    )
-    return found[0]
 
 
 def assert_exclusive(workers: Sequence[Worker]) -> list[Run]:

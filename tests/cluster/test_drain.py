@@ -200,7 +200,7 @@ def test_nodes_that_all_close_wait_for_a_connected_worker(group: Group) -> None:
     assert lease is not None
     eventually(lambda: all(leases_known_to(node) for node in nodes), 30, "every node has applied the lease")
     closing = [group.close(node) for node in nodes]
-    eventually(lambda: is_draining(worker), 10)
+    eventually(lambda: is_draining(worker), 30)
     worker.records.put("result", b"saved")
     lease.release()
     for each in closing:

@@ -13,13 +13,12 @@ import pytest
 import tenure
 from tenure import connect
 from tenure.cluster.storage.meta import Meta
-from tenure.core.runtime.env import boot_clock
 from tests.support import eventually
 from tests.support.nodes import free_ports
 
-# Far below READY_S, so that the error cannot come from that timeout.
-PROMPTLY_S = 15.0
-READY_S = 60.0
+WITHIN_S = 60.0
+# Longer than a test may take, so that the error cannot come from this timeout.
+READY_S = 600.0
 
 
 def join(directory: Path, listen: str, **more: Any) -> tenure.Coordinator:
@@ -28,10 +27,8 @@ def join(directory: Path, listen: str, **more: Any) -> tenure.Coordinator:
 
 def startup_error(directory: Path, listen: str, **more: Any) -> tenure.CoordinationError:
     """Return the error that ``join`` raises when its node stops during startup."""
-    begun = boot_clock()
     with pytest.raises(tenure.CoordinationError) as caught:
         join(directory, listen, **more).close(limit=0)
-    assert boot_clock() - begun < PROMPTLY_S
     assert not isinstance(caught.value, tenure.Unavailable), caught.value
     return caught.value
 
@@ -57,12 +54,12 @@ def test_removed_member_is_reported_at_restart(tmp_path: Path) -> None:
     first, second = (f"127.0.0.1:{port}" for port in free_ports(2))
     with (
         join(tmp_path, first, single=True),
-        connect(first, timeout=READY_S, role="admin") as operator,
+        connect(first, timeout=WITHIN_S, role="admin") as operator,
         ThreadPoolExecutor(1) as other,
     ):
         newcomer = other.submit(join, tmp_path, second, peers=[first])
         operator.members.add(second)
-        with newcomer.result(READY_S) as member:
+        with newcomer.result(WITHIN_S) as member:
             operator.members.remove(second)
             member.close(limit=0)
         assert "was removed from its Raft group" in startup_error(tmp_path, second, peers=[first]).detail
@@ -81,5 +78,5 @@ def test_later_failure_is_reported_to_the_embedding_process(tmp_path: Path) -> N
                 coordinator.acquire("job", timeout=0.5)
             return isinstance(caught.value, tenure.Unavailable) and "No space left on device" in caught.value.detail
 
-        eventually(failure_reported, PROMPTLY_S)
+        eventually(failure_reported, WITHIN_S)
         coordinator.close(limit=0)

@@ -23,7 +23,7 @@ def refusals(*pairs: tuple[dict[str, Any], dict[str, Any]]) -> list[Any]:
 
     async def refusal(own: dict[str, Any], peer: dict[str, Any]) -> None:
         async with await tenure.aio.join(**peer, ephemeral=True, ready_timeout=0):
-            await tenure.aio.join(**own, ephemeral=True, ready_timeout=2.5)
+            await tenure.aio.join(**own, ephemeral=True, ready_timeout=4)
 
     async def main() -> list[Any]:
         return list(await asyncio.gather(*(refusal(*pair) for pair in pairs), return_exceptions=True))
@@ -65,7 +65,7 @@ def test_node_listed_under_a_different_address() -> None:
 
 @pytest.mark.shows("H7")
 def test_adding_a_member_by_another_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(member_changes, "CONNECT_S", 1.0)
+    monkeypatch.setattr(member_changes, "CONNECT_S", 3.0)
     first, second = free_ports(2)
     group, newcomer = f"127.0.0.1:{first}", f"127.0.0.1:{second}"
     node = NodeProcess(newcomer, [newcomer, group], tmp_path)

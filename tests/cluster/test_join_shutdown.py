@@ -20,16 +20,16 @@ def test_only_the_node_that_breaks_the_quorum_warns(caplog: pytest.LogCaptureFix
             for node in nodes
         )
         assert first.acquire("formed", timeout=20) is not None
-        eventually(lambda: caplog.text.count("peer.connected") >= 6, 10.0, "all nodes are connected")
+        eventually(lambda: caplog.text.count("peer.connected") >= 6, 30.0, "all nodes are connected")
         caplog.clear()
         first.close()
         eventually(
-            lambda: caplog.text.count(f"peer.disconnected peer={nodes[0]}") >= 2, 10.0, "the others have noticed"
+            lambda: caplog.text.count(f"peer.disconnected peer={nodes[0]}") >= 2, 30.0, "the others have noticed"
         )
         second.close()
         # The first node has logged this line too, when it stopped.
         eventually(
-            lambda: caplog.text.count(f"peer.disconnected peer={nodes[1]}") >= 2, 10.0, "the last one has noticed"
+            lambda: caplog.text.count(f"peer.disconnected peer={nodes[1]}") >= 2, 30.0, "the last one has noticed"
         )
     (warning,) = (message for message in caplog.messages if message.startswith("node.majority_lost"))
     assert f"node={nodes[1]} left=1 members=3" in warning

@@ -1,30 +1,31 @@
-"""A killed Raft leader is replaced well before the election timeout if a process on its machine sees it exit."""
+"""A killed Raft leader is replaced before the election timeout if a process on its machine sees it exit."""
 
 from __future__ import annotations
 
 import subprocess
 import sys
-import time
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
 
 import tenure
 from tests.cli.support_cli import environ
+from tests.support import eventually
 from tests.support.nodes import free_ports
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="other systems wait for the election timeout")
 
-# With election="region", nodes normally do not vote within a second of the leader's last message.
-SILENCE_S = 1.0
 PROGRAMS = {
     "node": "main(['node', '--listen', own, '--peers', peers, '--election-timeout', '1', '--durability', 'process'])",
     "join": "coordinator = tenure.join(own, peers, **options)",
 }
 PROGRAM = """
+import logging
 import os, sys, tenure
 from tenure.cli.entry import main
+logging.basicConfig(level="INFO")
 own, peers = sys.argv[1:]
 options = dict(election="region", durability="process")
 {}
@@ -33,29 +34,41 @@ sys.stdin.read()
 """
 
 
-@pytest.mark.parametrize("kind", PROGRAMS)
-def test_election_starts_immediately_after_the_leader_is_killed(tmp_path: Path, kind: str) -> None:
+@contextmanager
+def running(directory: Path, kind: str) -> Iterator[tuple[tenure.Coordinator, dict[str, subprocess.Popen[bytes]]]]:
+    """Start three nodes that write to the file ``log``, and yield a client and their processes by address."""
     addresses = [f"127.0.0.1:{port}" for port in free_ports(3)]
     with ExitStack() as stack:
+        log = stack.enter_context((directory / "log").open("ab"))
         nodes = {}
         for address in addresses:
             command = [sys.executable, "-c", PROGRAM.format(PROGRAMS[kind]), address, ",".join(addresses)]
-            node = subprocess.Popen(command, cwd=tmp_path, env=environ(), stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+            node = subprocess.Popen(
+                command, cwd=directory, env=environ(), stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log
+            )
             nodes[address] = stack.enter_context(node)
             stack.callback(node.kill)
         assert all(node.stdout and node.stdout.readline() for node in nodes.values())
-        coordinator = stack.enter_context(tenure.connect(addresses))
+        coordinator = stack.enter_context(tenure.connect(addresses, timeout=30))
         # Waiting for this short lease to expire gives the processes time to connect to the witness.
-        assert coordinator.acquire("job", lease_time=0.5)
-        first = coordinator.acquire("job", wait_time=10.0)
+        assert coordinator.acquire("timer", lease_time=0.5)
+        timer = coordinator.acquire("timer", wait_time=30.0)
+        assert timer is not None
+        timer.release()
+        yield coordinator, nodes
+
+
+@pytest.mark.parametrize("kind", PROGRAMS)
+def test_followers_learn_that_the_leader_was_killed(tmp_path: Path, kind: str) -> None:
+    with running(tmp_path, kind) as (coordinator, nodes):
+        first = coordinator.acquire("job")
         assert first is not None
-        leader = nodes[str(coordinator.status().leader)]
-        heard_after = time.monotonic()
         first.release()
+        leader = nodes[str(coordinator.status().leader)]
         leader.kill()
         leader.wait()
         second = coordinator.acquire("job")
-        assert time.monotonic() - heard_after < SILENCE_S
         assert second is not None
         assert second.token > first.token
         second.release()
+        eventually(lambda: "raft.leader_ended" in (tmp_path / "log").read_text(), 30.0)

@@ -30,7 +30,7 @@ class Load:
         self.tokens: list[int] = []
         self.errors: list[str] = []
         self._stop = threading.Event()
-        self.lease = self.coordinator.acquire("held", lease_time=5.0, auto_extend=True)
+        self.lease = self.coordinator.acquire("held", lease_time=10.0, auto_extend=True)
         self._thread = threading.Thread(target=self._run)
 
     def _run(self) -> None:

@@ -14,14 +14,14 @@ import pytest
 
 import tenure
 from tests.cli.support_cli import environ
-from tests.cluster.support_metrics import MeteredGroup, fetch, scrape
+from tests.cluster.support_metrics import MeteredGroup, Samples, fetch, scrape
 from tests.support import eventually
 from tests.support.nodes import free_ports
 
 WORKER = """
 import sys, tenure
 coordinator = tenure.connect(sys.argv[1])
-lease = coordinator.acquire("poll", max_leaders=2, lease_time=2, wait_time=20, auto_extend=True)
+lease = coordinator.acquire("poll", max_leaders=2, lease_time=10, wait_time=20, auto_extend=True)
 print("holds", flush=True)
 sys.stdin.read()
 """
@@ -37,7 +37,13 @@ def test_every_node_serves_its_metrics_and_one_leads(group: MeteredGroup) -> Non
     with tenure.connect(group.endpoints) as coordinator:
         lease = coordinator.acquire("a-secret-name")
         assert lease is not None
-        found = group.scrape()
+        found: dict[str, Samples] = {}
+
+        def is_led() -> bool:
+            found.update(group.scrape())
+            return all(samples["has_quorum", ""] for samples in found.values())
+
+        eventually(is_led, 20.0, "every node is in contact with the leader")
         leader = coordinator.status().leader
         lease.release()
     assert [samples["raft_leader", ""] for node, samples in found.items() if node != leader] == [0, 0]
@@ -80,7 +86,7 @@ def test_metrics_show_current_and_previous_holder(group: MeteredGroup) -> None:
 
 
 def test_leading_counts_the_holders_of_all_processes_and_notices_a_kill(group: MeteredGroup, tmp_path: Path) -> None:
-    assert (group.leading("poll"), group.leading("nightly-report")) == (0, 0)
+    eventually(lambda: (group.leading("poll"), group.leading("nightly-report")) == (0, 0), 20.0)
     command = [sys.executable, "-c", WORKER, group.endpoints]
     workers = [
         subprocess.Popen(command, cwd=tmp_path, env=environ(), stdin=subprocess.PIPE, stdout=subprocess.PIPE)
@@ -90,7 +96,7 @@ def test_leading_counts_the_holders_of_all_processes_and_notices_a_kill(group: M
         for worker in workers:
             assert worker.stdout is not None
             assert worker.stdout.readline() == b"holds\n"
-        assert group.leading("poll") == 2
+        eventually(lambda: group.leading("poll") == 2, 20.0, "both holders are counted")
         workers[0].kill()
         eventually(lambda: group.leading("poll") == 1, 20.0, "the lease of the killed worker ends")
         # The next Raft leader must report the same.

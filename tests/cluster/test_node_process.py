@@ -116,11 +116,12 @@ def test_managed_group_of_children_hands_a_vote_over(tmp_path: Path) -> None:
 
 
 @pytest.mark.shows("L5")
-@pytest.mark.alone
 def test_node_beside_busy_threads_names_the_option(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(delay, "WINDOW_S", 0.5)
+    # On a busy machine, this process may get only a small share of a core.
+    monkeypatch.setattr(delay, "BUSY_SHARE", 0.01)
     monkeypatch.setattr(shared_node, "LOCK_FILE_CHECK_S", 0.02)
     address, done = f"127.0.0.1:{free_ports(1)[0]}", threading.Event()
 

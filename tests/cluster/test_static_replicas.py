@@ -52,7 +52,7 @@ def test_node_that_is_catching_up_is_not_ready_and_does_not_count_for_a_drain(
     with monkeypatch.context() as patch:
         patch.setattr(Membership, "join_if_admitted", lambda self: None)
         with pytest.raises(tenure.Unavailable, match="catching up"):
-            fleet.start(first, ephemeral=True, ready_timeout=2)
+            fleet.start(first, ephemeral=True, ready_timeout=4)
         fleet.start(first, ephemeral=True)
         eventually(lambda: fleet.running[first].status().has_quorum, WITHIN_S)
         assert not fleet.running[first].ready()
@@ -106,4 +106,4 @@ def test_nodes_with_a_cluster_id_form_no_new_group(fleet: StaticFleet) -> None:
     for address in (first, second):
         fleet.start(address, ephemeral=True, cluster_id=cluster_id)
     with pytest.raises(tenure.Unavailable, match="because cluster_id is set"):
-        fleet.start(third, ephemeral=True, cluster_id=cluster_id, ready_timeout=2)
+        fleet.start(third, ephemeral=True, cluster_id=cluster_id, ready_timeout=4)

@@ -26,7 +26,6 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--name", required=True)
     parser.add_argument("--log", type=Path, required=True)
     parser.add_argument("--run-s", type=float, default=0.01)
-    parser.add_argument("--lease-s", type=float, default=5.0)
     parser.add_argument("--wait-s", type=float, default=2.0)
     return parser.parse_args()
 
@@ -44,7 +43,7 @@ def main() -> int:
     signal.signal(signal.SIGTERM, lambda *_: stopped.set())
     exit_with_parent()
     log = RunLog(args.log)
-    options = tenure.ElectionOptions(wait_time=args.wait_s, lease_time=args.lease_s, auto_extend=True)
+    options = tenure.ElectionOptions(wait_time=args.wait_s, lease_time=10.0, auto_extend=True)
 
     def work() -> None:
         lease = tenure.current_lease()

@@ -37,7 +37,7 @@ THRESHOLDS = pytest.mark.parametrize("real", [False, pytest.param(True, marks=py
 def test_a_voter_is_missing_until_a_spare_replaces_it(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch, real: bool
 ) -> None:
-    replace_after = 30 if real else 1
+    replace_after = 30 if real else 3
     if not real:
         monkeypatch.setattr(backend, "MISSING_MARGIN_S", 1.0)
     fleet.form(replace_after=replace_after)

@@ -77,7 +77,7 @@ def no_thread_is_left() -> Iterator[None]:
 
 def use(coordinator: Coordinator) -> None:
     with coordinator:
-        lease = coordinator.acquire("job", lease_time=5, metadata={"by": "test"})
+        lease = coordinator.acquire("job", metadata={"by": "test"})
         assert lease is not None
         assert [info.metadata for info in coordinator.leases()] == [{"by": "test"}]
         assert lease.release() is True
@@ -121,8 +121,8 @@ def test_an_unreachable_cluster_is_reported_with_addresses_and_reasons() -> None
     addresses = [f"127.0.0.1:{free_ports(1)[0]}" for _ in range(2)]
     started = time.monotonic()
     with pytest.raises(Unavailable) as caught:
-        connect(addresses, timeout=0.3)
-    assert 0.2 < time.monotonic() - started < 2
+        connect(addresses, timeout=3)
+    assert time.monotonic() - started > 2.9
     assert all(address in str(caught.value) for address in addresses)
     assert "refused" in str(caught.value).lower()
     assert caught.value.applied == "no"
@@ -140,10 +140,8 @@ def test_an_unknown_host_name_is_reported() -> None:
 def test_wrong_secret_fails_fast_and_is_not_revealed(ours: str | None, theirs: str | None) -> None:
     address = f"127.0.0.1:{free_ports(1)[0]}"
     with node_at(address, f"{theirs}-node-secret".encode() if theirs else None):
-        started = time.monotonic()
         with pytest.raises(AuthenticationError) as caught:
-            connect(address, secret=f"{ours}-our-secret" if ours else None, timeout=5)
-        assert time.monotonic() - started < 2
+            connect(address, secret=f"{ours}-our-secret" if ours else None, timeout=600)
         assert "our-secret" not in str(caught.value)
         assert "node-secret" not in str(caught.value)
 

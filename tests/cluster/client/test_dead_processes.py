@@ -252,7 +252,7 @@ def test_death_reports_are_accepted_only_from_same_user(tenure_group: NodeGroup,
         assert lease is not None
         cluster = holder.status().cluster_id
         assert run_unprivileged(FALSE_REPORTER, cluster, raft_of(holder)._id.hex(), user) != "0\n"
-        taken = other.acquire("job", wait_time=2.0)
+        taken = other.acquire("job", wait_time=2.0 if user == "another" else 30.0)
         assert (taken is None) == (user == "another")
         if taken is None:
             assert lease.release()

@@ -1,4 +1,7 @@
-"""A lease holder that reports on its lease after each line on standard input. Its argument is the endpoints."""
+"""A lease holder that extends its lease, and reports the result, after each line on standard input.
+
+Its argument is the endpoints.
+"""
 
 from __future__ import annotations
 
@@ -6,16 +9,15 @@ import sys
 
 import tenure
 
-LEASE_S = 5.0
-
 
 def main() -> None:
     with tenure.connect(sys.argv[1], timeout=10.0) as coordinator:
-        lease = coordinator.acquire("job", lease_time=LEASE_S, auto_extend=True)
+        lease = coordinator.acquire("job", lease_time=600)
         assert lease is not None
         for _ in sys.stdin:
+            result = type(lease.extend()).__name__
             connected = sum(member.connected for member in coordinator.members.list())
-            sys.stdout.write(f"{lease.confidence} {connected}\n")
+            sys.stdout.write(f"{result} {connected}\n")
             sys.stdout.flush()
 
 

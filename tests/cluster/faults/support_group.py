@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+import tenure
 from tenure.core.runtime.env import boot_clock
 from tests.cluster.faults.support_links import Links
 from tests.cluster.faults.support_netns import Network
@@ -15,6 +16,11 @@ from tests.support.nodes import NodeGroup, NodeProcess, free_ports
 
 NODE_PORT = 7101
 STATUS_WITHIN_S = 20.0
+# An election timeout so long that a pause of the machine causes no election.
+ELECTION_S = 2.5
+# A node's random election timeout is at most twice the configured one.
+LONGEST_S = 2 * ELECTION_S
+STEADY = ("--durability", "process", "--election-timeout", str(ELECTION_S))
 
 
 class LinkedGroup(NodeGroup):
@@ -83,7 +89,9 @@ def status_of(node: NodeProcess) -> Any:
 
 def caught_up(group: NodeGroup, node: NodeProcess) -> bool:
     """Return whether a node is in contact with the Raft leader and has applied what the leader has committed."""
-    mine, leaders = own_status(node), own_status(group.leader())
+    # Ask the leader first, because it may commit more in the meantime.
+    leaders = own_status(group.leader())
+    mine = own_status(node)
     if mine is None or leaders is None:
         return False
     return bool(mine.has_quorum and mine.applied_index >= leaders.commit_index)
@@ -98,6 +106,22 @@ def follows(node: NodeProcess) -> bool:
     """Return whether the node is in contact with a Raft leader, or is a leader in contact with a majority."""
     status = own_status(node)
     return status is not None and status.has_quorum
+
+
+def make_leader(endpoints: str, address: str) -> int:
+    """Transfer the Raft leadership to this node, even if an election interferes, and return its term."""
+    with tenure.connect(endpoints, role="admin", timeout=STATUS_WITHIN_S) as operator:
+        terms: list[int] = []
+
+        def has_taken_over() -> bool:
+            with contextlib.suppress(tenure.Unavailable, tenure.Indeterminate):
+                operator.transfer_leadership(address)
+            status = operator.status()
+            terms.append(status.term)
+            return status.leader == address
+
+        eventually(has_taken_over, STATUS_WITHIN_S, f"{address} leads")
+    return terms[-1]
 
 
 def wait(seconds: float) -> None:

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 import tenure
+from tests.cluster.faults.support_group import make_leader
 from tests.support import eventually
 from tests.support.nodes import NodeGroup
 
@@ -31,10 +32,7 @@ def test_embedded_leader_is_replaced_while_the_gil_is_held(tmp_path: Path, caplo
             tenure.join(here.address, group.endpoints.split(","), ephemeral=True) as embedded,
             tenure.connect([node.address for node in there]) as client,
         ):
-            with tenure.connect(group.endpoints, role="admin") as operator:
-                operator.transfer_leadership(here.address)
-            eventually(lambda: embedded.status().leader == here.address, 20, "this process leads")
-            term = embedded.status().term
+            term = make_leader(group.endpoints, here.address)
             lease = client.acquire("job", lease_time=60)
             assert lease is not None
             with caplog.at_level(logging.WARNING):

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import tenure
-from tests.cluster.faults.support_group import LinkedGroup, status_of, wait
+from tests.cluster.faults.support_group import STEADY, LinkedGroup, status_of, wait
 from tests.support import eventually
 
 LEASE_S = 1.0
@@ -17,7 +17,7 @@ ROUNDS = 5
 
 @pytest.mark.shows("E16")
 def test_reads_by_a_lagging_follower(tmp_path: Path) -> None:
-    with LinkedGroup(tmp_path, options=("--durability", "process", "--election-timeout", "2")) as group:
+    with LinkedGroup(tmp_path, options=STEADY) as group:
         leader, lagging = group.leader(), group.followers()[0]
         # Delay the leader's messages to the follower. The follower still receives them, so it starts no election.
         group.links.delay(leader.address, lagging.address, LAG_S)
@@ -42,9 +42,9 @@ def test_reads_by_a_lagging_follower(tmp_path: Path) -> None:
             short = writer.acquire("short", lease_time=LEASE_S)
             assert short is not None
             wait(LEASE_S)
-            eventually(lambda: short.confidence == "lost", 5.0, "the holder notices the expiry")
+            eventually(lambda: short.confidence == "lost", 20.0, "the holder notices the expiry")
             # The lease must be shown as free even though nothing has been proposed since it expired.
-            eventually(lambda: reader.state("short").leader is None, 5.0, "an expired lease is not shown")
+            eventually(lambda: reader.state("short").leader is None, 20.0, "an expired lease is not shown")
             taken = reader.acquire("short", lease_time=60.0)
             assert taken is not None
             assert taken.token > short.token

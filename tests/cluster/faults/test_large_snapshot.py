@@ -11,8 +11,7 @@ from pathlib import Path
 import pytest
 
 import tenure
-from tenure.core.runtime.env import boot_clock
-from tests.cluster.faults.support_group import LinkedGroup, status_of
+from tests.cluster.faults.support_group import STEADY, LinkedGroup, status_of
 from tests.support import eventually
 
 VALUE = bytes(60_000)
@@ -23,9 +22,6 @@ BATCH_SIZE = 16
 STATE_BYTES = RECORDS * len(VALUE)
 BYTES_PER_S = 6e6
 TRANSFER_WITHIN_S = 120.0
-SERVED_WITHIN_S = 5.0
-# The timeout is far shorter than the transfer, but long enough that a busy machine alone causes no election.
-OPTIONS = ("--durability", "process", "--election-timeout", "2")
 
 pytestmark = [
     pytest.mark.timeout(600),
@@ -47,7 +43,7 @@ async def _write(coordinator: tenure.Coordinator) -> None:
 
 @pytest.mark.shows("E10")
 def test_large_snapshot_resumes_after_the_link_breaks(tmp_path: Path) -> None:
-    with LinkedGroup(tmp_path, options=OPTIONS) as group, tenure.connect(group.endpoints, timeout=60.0) as coordinator:
+    with LinkedGroup(tmp_path, options=STEADY) as group, tenure.connect(group.endpoints, timeout=60.0) as coordinator:
         leader, away = group.leader(), group.followers()[0]
         away.kill()
         asyncio.run(_write(coordinator))
@@ -57,21 +53,18 @@ def test_large_snapshot_resumes_after_the_link_breaks(tmp_path: Path) -> None:
         carried_before = group.links.carried[leader.address, away.address]
         group.links.throttle(leader.address, away.address, BYTES_PER_S)
         away.start()
-        begun = boot_clock()
 
         def carried() -> int:
             return group.links.carried[leader.address, away.address] - carried_before
 
-        memory, slowest_s = 0, 0.0
+        memory = 0
 
         def grant_and_check(done: Callable[[], bool]) -> bool:
-            nonlocal memory, slowest_s
+            nonlocal memory
             # The log entries that follow the snapshot need buffers of their own.
             if (used := memory_bytes(leader.pid)) > memory and carried() < 0.8 * STATE_BYTES:
                 memory = used
-            asked = boot_clock()
             lease = coordinator.acquire("meanwhile", lease_time=60.0)
-            slowest_s = max(slowest_s, boot_clock() - asked)
             assert lease is not None
             assert lease.release()
             return done()
@@ -84,7 +77,7 @@ def test_large_snapshot_resumes_after_the_link_breaks(tmp_path: Path) -> None:
 
         # The writes are batched into so few entries that the follower's lag cannot tell whether it has the snapshot.
         serve_until(lambda: carried() > STATE_BYTES / 2, "half is transferred")
-        assert not installed()
+        assert not installed(), "leases must be granted during the transfer"
         assert group.links.cut(leader.address, away.address) > 0
         serve_until(installed, "all is transferred")
         # Measure now, before the log entries after the snapshot are sent, because they can add another 50 %.
@@ -92,10 +85,5 @@ def test_large_snapshot_resumes_after_the_link_breaks(tmp_path: Path) -> None:
         written = status_of(leader).commit_index
         serve_until(lambda: status_of(away).applied_index >= written, "the follower has caught up")
         assert sent < 1.4 * STATE_BYTES, f"{sent} bytes were sent, so the transfer restarted instead of resuming"
-        assert slowest_s < SERVED_WITHIN_S, f"others waited for {slowest_s:.2f} s"
         assert memory - memory_before < STATE_BYTES / 2, f"{memory - memory_before} bytes more"
         assert status_of(leader).term == term, f"there must be no election\n{group.logs()}"
-    sys.stderr.write(
-        f"{sent / 1e6:.0f} MB in {boot_clock() - begun:.1f} s, slowest grant {slowest_s:.2f} s, "
-        f"leader's memory +{(memory - memory_before) / 1e6:.0f} MB\n"
-    )

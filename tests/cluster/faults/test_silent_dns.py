@@ -13,9 +13,7 @@ from pathlib import Path
 import pytest
 
 import tenure
-from tenure.core.runtime.env import boot_clock
-from tests.cluster.faults.program_named_holder import LEASE_S
-from tests.cluster.faults.support_group import NODE_PORT, wait
+from tests.cluster.faults.support_group import NODE_PORT
 from tests.cluster.faults.support_netns import NETWORK, Network, inside, network
 from tests.support import eventually
 from tests.support.nodes import ROOT, NodeProcess
@@ -98,22 +96,24 @@ def test_holder_keeps_its_lease_when_the_leader_dies(dns: Dns, tmp_path: Path) -
             holder.stdin.flush()
             return holder.stdout.readline().strip()
 
-        eventually(lambda: report() == "held 3", 20.0, "the lease is held, and all nodes are connected")
+        eventually(lambda: report() == "Extended 3", 20.0, "the lease is held, and all nodes are connected")
         dns.freeze()
         leader.kill()
-        wait(LEASE_S)
-        assert report() == "held 2"
+        eventually(lambda: report() == "Extended 2", 20.0, "the next leader extends the lease")
         # The new process cannot resolve any name, so the other nodes have to connect to it.
         leader.start()
-        eventually(lambda: report() == "held 3", 20.0, "the old leader is back")
+        eventually(lambda: report() == "Extended 3", 20.0, "the old leader is back")
 
 
 def test_error_blames_dns_and_the_program_exits(dns: Dns) -> None:
     dns.freeze()
-    program = f"import tenure; tenure.connect('node0.test:{NODE_PORT}', timeout=1)"
-    began = boot_clock()
+    program = f"import tenure; tenure.connect('node0.test:{NODE_PORT}', timeout=3)"
+    # The timeout expires if the program waits for the lookup.
     result = subprocess.run(
-        [*dns.prefix(dns.net.hub), sys.executable, "-c", program], capture_output=True, text=True, check=False
+        [*dns.prefix(dns.net.hub), sys.executable, "-c", program],
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=LOOKUP_S - 5,
     )
     assert "the DNS lookup of node0.test failed: no answer" in result.stderr
-    assert boot_clock() - began < LOOKUP_S / 2

@@ -26,7 +26,7 @@ from tests.cluster.faults.support_store import Store
 from tests.simulation.history.counter import lost_increments
 from tests.support.nodes import NodeGroup
 
-LEASE_S = 2.5
+LEASE_S = 4.0
 NAME = "job"
 
 

@@ -1,7 +1,4 @@
-"""A node is paused with SIGSTOP for longer than an election takes, and resumes with stale requests and stale state.
-
-The election timeout is raised so that scheduling delays on a busy machine cannot cause an election.
-"""
+"""A node is paused with SIGSTOP for longer than an election takes, and resumes with stale requests and stale state."""
 
 from __future__ import annotations
 
@@ -13,20 +10,16 @@ import tenure
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.core.runtime.env import boot_clock
 from tests.cluster.faults.support_frame_client import REFUSALS, FrameClient, acquire, wait_for
-from tests.cluster.faults.support_group import caught_up, follows, leads, status_of, wait
+from tests.cluster.faults.support_group import LONGEST_S, STEADY, caught_up, follows, leads, status_of
 from tests.support import eventually
 from tests.support.nodes import NodeGroup
 
-ELECTION_S = 1.2
-# A node's random election timeout is at most twice the configured one.
-LONGEST_S = 2 * ELECTION_S
 SETTLED_WITHIN_S = 30.0
 
 
 @pytest.fixture(scope="module")
 def started(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeGroup]:
-    options = ("--durability", "process", "--election-timeout", str(ELECTION_S))
-    with NodeGroup(tmp_path_factory.mktemp("stopped"), options=options) as made:
+    with NodeGroup(tmp_path_factory.mktemp("stopped"), options=STEADY) as made:
         yield made
 
 
@@ -69,7 +62,6 @@ def test_request_queued_at_a_paused_leader_is_not_granted(group: NodeGroup) -> N
         answers = [late.answer(number) for number in sent]
         assert {answer[0] for answer in answers} <= REFUSALS, answers
         eventually(lambda: follows(old), SETTLED_WITHIN_S, "the old leader follows")
-        wait(LONGEST_S)
         assert _terms(group) == {
             node.address: ("leader" if node is new else "follower", term) for node in group.nodes
         }, "a returning node must not depose the leader"
@@ -93,7 +85,6 @@ def test_paused_follower_causes_no_outage_and_no_election(group: NodeGroup) -> N
             assert lease.release()
         sleeper.resume()
         eventually(lambda: caught_up(group, sleeper), SETTLED_WITHIN_S, "the follower has caught up")
-        wait(LONGEST_S)
         assert coordinator.acquire("job") is not None
     assert _terms(group) == {
         node.address: ("leader" if node is leader else "follower", before.term) for node in group.nodes

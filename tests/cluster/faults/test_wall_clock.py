@@ -9,7 +9,7 @@ import pytest
 
 import tenure
 from tests.cluster.faults.support_event_log import merged
-from tests.cluster.faults.support_group import status_of
+from tests.cluster.faults.support_group import STEADY, status_of
 from tests.cluster.faults.support_machine import WallClock, forget_faketime, wall_clock
 from tests.cluster.faults.support_workers import WorkerProcess, event_logs, running_workers
 from tests.simulation.history.checker import check
@@ -42,7 +42,7 @@ def test_wall_clock_jumps_have_no_effect(tmp_path: Path) -> None:
             pytest.skip(clock)
         clocks.append(clock)
     # The election timeout is raised so that only a clock jump, not a busy machine, could cause an election.
-    group = NodeGroup(tmp_path, options=("--durability", "process", "--election-timeout", "1.2"))
+    group = NodeGroup(tmp_path, options=STEADY)
     for node, clock in zip(group.nodes, clocks, strict=False):
         node.environ.update(clock.environ)
     with ExitStack() as stack:

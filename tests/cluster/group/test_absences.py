@@ -13,10 +13,15 @@ from tests.support.nodes import NodeGroup
 
 @pytest.mark.shows("L2")
 def test_leader_warns_once_about_a_missing_member_and_reports_its_return(tmp_path: Path) -> None:
-    with NodeGroup(tmp_path, options=["--replace-after", "1"]) as group:
-        leader, dead = group.leader(), group.followers()[0]
+    with NodeGroup(tmp_path, options=["--replace-after", "3"]) as group:
+
+        def most_reports(event: str) -> int:
+            """Look at every node, because the leader may change."""
+            return max(node.log().count(f"{event} member={dead.address}") for node in group.nodes)
+
+        dead = group.followers()[0]
         dead.kill()
-        eventually(lambda: f"group.member_missing member={dead.address}" in leader.log(), WITHIN_S)
+        eventually(lambda: most_reports("group.member_missing"), WITHIN_S)
         dead.start()
-        eventually(lambda: f"group.member_back member={dead.address}" in leader.log(), WITHIN_S)
-        assert leader.log().count(f"group.member_missing member={dead.address}") == 1
+        eventually(lambda: most_reports("group.member_back"), WITHIN_S)
+        assert most_reports("group.member_missing") == 1

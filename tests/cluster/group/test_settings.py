@@ -47,7 +47,7 @@ def test_wrong_setting_is_named_and_the_replica_joins_once_it_is_corrected(fleet
     fleet.join(address, secret=SECRET, cluster_id=cluster_id, ready_timeout=WITHIN_S).close()
     assert stored_cluster_id(fleet.directory / address) == cluster_id
     with pytest.raises(tenure.UsageError, match=f"belongs to the group {cluster_id}"):
-        fleet.join(address, secret=SECRET, cluster_id="ab" * 16, ready_timeout=0.5)
+        fleet.join(address, secret=SECRET, cluster_id="ab" * 16, ready_timeout=WITHIN_S)
     assert stored_cluster_id(fleet.directory / address) == cluster_id
     with fleet.join(first, secret=SECRET, cluster_id="ab" * 16) as sibling:
         assert f"has the cluster id {cluster_id}" in failure_of(sibling)
@@ -83,13 +83,13 @@ def test_replicas_share_one_certificate_for_the_discovered_name(fleet: Fleet, tm
     with tenure.connect(discover=discover, tls=authority.issue("client")) as client:
         assert client.acquire("work", lease_time=0.1) is not None
     with pytest.raises(tenure.errors.AuthenticationError, match="certificate"):
-        fleet.start(discover=discover, tls=authority.issue("client"), ready_timeout=2)
+        fleet.start(discover=discover, tls=authority.issue("client"), ready_timeout=4)
 
 
 def test_client_secret_grants_no_vote(fleet: Fleet) -> None:
     first, *_ = fleet.form(secret={"peer": "the secret of the peers", "client": "the secret of the clients"})
     with pytest.raises(tenure.errors.AuthenticationError, match="different secrets for the role peer"):
-        fleet.start(secret="the secret of the clients", ready_timeout=2)
+        fleet.start(secret="the secret of the clients", ready_timeout=4)
     client = raft_of(fleet.running[first])
     with pytest.raises(tenure.CoordinationError, match="requires the peer secret"):
         client.run(client.request(Operation("offer", (int(Op.OFFER), pack(tuple(Offer()))), nothing), WITHIN_S))

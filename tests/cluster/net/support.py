@@ -25,12 +25,12 @@ SECRET = b"a long random secret"
 POLL_S = 0.005
 
 # Settings for property tests: deterministic examples, and no deadline because the machine may be busy.
-quick = settings(deadline=None, max_examples=60, derandomize=True)
+quick = settings(deadline=None, max_examples=60)
 
 _started: list[Node] = []
 
 
-async def until(predicate: Callable[[], object], what: str, within_s: float = 8.0) -> None:
+async def until(predicate: Callable[[], object], what: str, within_s: float = 30.0) -> None:
     """Run the loop until ``predicate()`` is true. On timeout, raise an AssertionError that mentions ``what``."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + within_s
@@ -40,7 +40,7 @@ async def until(predicate: Callable[[], object], what: str, within_s: float = 8.
         await asyncio.sleep(POLL_S)
 
 
-def run(work: Callable[[RealEnv], Coroutine[Any, Any, None]], *, plain: bool = False, within_s: float = 20.0) -> None:
+def run(work: Callable[[RealEnv], Coroutine[Any, Any, None]], *, plain: bool = False, within_s: float = 60.0) -> None:
     """Run a test on a new event loop, and check for leaked tasks. Uses uvloop if installed, unless ``plain``."""
     loop = asyncio.new_event_loop() if plain else new_loop()
     faults: list[dict[str, Any]] = []
@@ -61,7 +61,7 @@ async def _stop_all() -> None:
     for node in _started:
         node.net.close()
     for node in _started:
-        await asyncio.wait_for(node.net.wait_closed(), 5.0)
+        await asyncio.wait_for(node.net.wait_closed(), 30.0)
     _started.clear()
 
 
@@ -154,7 +154,7 @@ class Raw:
 
     def __init__(self, address: str) -> None:
         at = Address.parse(address)
-        self.socket = socket.create_connection((at.host, at.port), timeout=10)
+        self.socket = socket.create_connection((at.host, at.port), timeout=30)
 
     async def send(self, data: bytes) -> None:
         await asyncio.to_thread(self.socket.sendall, data)

@@ -23,7 +23,7 @@ from tests.cluster.net.support import SECRET, Node, Raw, addresses, client, mesh
 
 pytestmark = pytest.mark.quick
 
-TIMEOUT_S = 5.0
+TIMEOUT_S = 30.0
 
 
 async def opened(env: RealEnv, address: str, **more: object) -> tuple[Connection, list[bytes], list[str]]:

@@ -22,6 +22,7 @@ from tests.cluster.net.support import SECRET, Node, addresses, client, until
 logging.basicConfig(level=logging.INFO, stream=sys.stdout, format="%(message)s")
 # Do not evict unauthenticated connections in this test.
 pending_handshakes.GRACE_S = 1000.0
+pending_handshakes.HANDSHAKE_TIMEOUT_S = 1000.0
 
 async def main(env):
     (name,) = addresses(1)
@@ -53,7 +54,7 @@ async def main(env):
         os.close(descriptor)
     resource.setrlimit(resource.RLIMIT_NOFILE, (limit + 200, hard))
     await until(lambda: len(node.net._pending_handshakes) == 30, "all who waited are let in afterwards")
-    connection, _ = await open_client(env, at, client(), SECRET, 5.0)
+    connection, _ = await open_client(env, at, client(), SECRET, 30.0)
     data = []
     connection.on_data = data.append
     connection.write(b"back")
@@ -101,11 +102,12 @@ import asyncio, logging, os, resource, socket, sys
 from tenure.core.runtime.address import Address
 from tenure.cluster.platform.env import RealEnv
 from tenure.core.runtime.env import new_loop
-from tenure.cluster.net import open_client
+from tenure.cluster.net import open_client, pending_handshakes
 from tenure.cluster.platform.sockets import RESERVED_DESCRIPTORS
 from tests.cluster.net.support import SECRET, Node, addresses, client, until
 
 logging.basicConfig(level=logging.DEBUG, stream=sys.stdout, format="%(message)s")
+pending_handshakes.HANDSHAKE_TIMEOUT_S = 1000.0
 
 async def main(env):
     (name,) = addresses(1)
@@ -124,7 +126,7 @@ async def main(env):
     for descriptor in spare:
         os.close(descriptor)
     for number in range(3):
-        connection, _ = await open_client(env, at, client(), SECRET, 8.0)
+        connection, _ = await open_client(env, at, client(), SECRET, 30.0)
         data = []
         connection.on_data = data.append
         connection.write(b"me")
@@ -145,7 +147,7 @@ loop.close()
 @pytest.mark.parametrize("loop", ["fast", "plain"])
 @pytest.mark.shows("E14")
 def test_unauthenticated_connections_are_evicted_when_descriptors_run_out(loop: str) -> None:
-    """A legitimate client must not have to wait five seconds for the idle handshakes to time out."""
+    """A legitimate client must not have to wait for the idle handshakes to time out."""
     lines = _run_short(_IDLE_CONNECTION_FLOOD, loop).splitlines()
     assert "SERVED" in lines
     assert sum("low on file descriptors" in line for line in lines) >= 10

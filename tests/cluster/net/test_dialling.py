@@ -49,7 +49,7 @@ class FakeDns:
         with socket.create_server(("127.0.0.1", 0)) as first:
             port = first.getsockname()[1]
             with socket.create_server(("127.0.0.2", port)):
-                transport, _ = await env.dial(Address(self.name, port), asyncio.Protocol, 5.0)
+                transport, _ = await env.dial(Address(self.name, port), asyncio.Protocol, 30.0)
                 host: str = transport.get_extra_info("peername")[0]
                 transport.abort()
         return host
@@ -62,7 +62,7 @@ def dns(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeDns]:
     fake = FakeDns()
     monkeypatch.setattr(socket, "getaddrinfo", fake.getaddrinfo)
     # On a busy machine, even an immediate answer can take longer than the default.
-    monkeypatch.setattr("tenure.cluster.platform.env.DIAL_DNS_PATIENCE_S", 0.5)
+    monkeypatch.setattr("tenure.cluster.platform.env.DIAL_DNS_PATIENCE_S", 30.0)
     yield fake
     fake.answering.set()
 
@@ -94,7 +94,7 @@ def test_dial_falls_back_when_first_address_hangs(dns: FakeDns) -> None:
 
         with hanging_address(port) as hanging:
             dns.hosts = [hanging, "127.0.0.1"]
-            transport, _ = await RealEnv(loop).dial(Address(dns.name, port), asyncio.Protocol, 2.0)
+            transport, _ = await RealEnv(loop).dial(Address(dns.name, port), asyncio.Protocol, 6.0)
             assert transport.get_extra_info("peername")[0] == "127.0.0.1"
             transport.abort()
         server.close()
@@ -114,7 +114,7 @@ def test_forked_child_does_not_keep_connection_open() -> None:
 
         server = await loop.create_server(Accepting, "127.0.0.1", 0)
         port = server.sockets[0].getsockname()[1]
-        transport, _ = await RealEnv(loop).dial(Address("127.0.0.1", port), asyncio.Protocol, 5.0)
+        transport, _ = await RealEnv(loop).dial(Address("127.0.0.1", port), asyncio.Protocol, 30.0)
         until, write_end = os.pipe()
         child = os.fork()
         if not child:
@@ -179,24 +179,26 @@ def test_dial_follows_a_changed_address_and_recalls_it_when_dns_fails(dns: FakeD
         dns.hosts = []
         assert await dns.dial(env) == "127.0.0.2"
         with pytest.raises(OSError, match=f"DNS lookup of {dns.name} failed: unknown name"):
-            await env.resolve(dns.name, 5.0)
+            await env.resolve(dns.name, 30.0)
         with pytest.raises(OSError, match=r"DNS lookup .* failed: unknown name; at its last known address, 127.0.0.2"):
-            await env.dial(Address(dns.name, 1), asyncio.Protocol, 5.0)
+            await env.dial(Address(dns.name, 1), asyncio.Protocol, 30.0)
 
     run(work)
 
 
 @pytest.mark.shows("L7")
-def test_hanging_lookup_is_shared_and_its_late_answer_is_used(dns: FakeDns) -> None:
+def test_hanging_lookup_is_shared_and_its_late_answer_is_used(dns: FakeDns, monkeypatch: pytest.MonkeyPatch) -> None:
     async def work(env: RealEnv) -> None:
         await dns.dial(env)
         dns.answering.clear()
         dns.hosts = ["127.0.0.2"]
-        for each in (env, env, RealEnv(asyncio.get_running_loop())):
-            assert await dns.dial(each) == "127.0.0.1"
-        assert dns.lookups == 2
+        with monkeypatch.context() as patch:
+            patch.setattr("tenure.cluster.platform.env.DIAL_DNS_PATIENCE_S", 0.05)
+            for each in (env, env, RealEnv(asyncio.get_running_loop())):
+                assert await dns.dial(each) == "127.0.0.1"
+        await asyncio.to_thread(eventually, lambda: dns.lookups == 2, 30.0, "there is only one more lookup")
         dns.answering.set()
-        await env.resolve(dns.name, 5.0)
+        await env.resolve(dns.name, 30.0)
         dns.hosts = []
         assert await dns.dial(env) == "127.0.0.2"
 
@@ -221,6 +223,6 @@ def test_node_resolves_a_peer_before_it_dials_it(dns: FakeDns, monkeypatch: pyte
 def test_resolve_returns_canonical_addresses_without_duplicates(dns: FakeDns) -> None:
     async def work(env: RealEnv) -> None:
         dns.hosts = ["127.0.0.1", "0:0::1", "127.0.0.1"]
-        assert await env.resolve(dns.name, 5.0) == ["127.0.0.1", "::1"]
+        assert await env.resolve(dns.name, 30.0) == ["127.0.0.1", "::1"]
 
     run(work)

@@ -32,7 +32,7 @@ def has_ipv6() -> bool:
 
 
 async def is_reached(env: RealEnv, address: str) -> bool:
-    connection, _ = await open_client(env, Address.parse(address), client(), SECRET, 5.0)
+    connection, _ = await open_client(env, Address.parse(address), client(), SECRET, 30.0)
     data: list[bytes] = []
     ends: list[str] = []
     connection.on_data = data.append
@@ -253,7 +253,7 @@ def test_sockets_enable_nodelay_and_keepalive(plain: bool) -> None:
         (name,) = addresses(1)
         node = Node(env, name)
         await node.net.start()
-        connection, _ = await open_client(env, Address.parse(name), client(), SECRET, 5.0)
+        connection, _ = await open_client(env, Address.parse(name), client(), SECRET, 30.0)
         theirs = node.clients[0].transport.get_extra_info("socket")  # type: ignore[attr-defined]
         # Only Linux has shared sockets.
         ours = connection._socket.fd if isinstance(connection, SharedConnection) else theirs.fileno()
@@ -295,7 +295,9 @@ def test_port_zero_takes_a_free_one() -> None:
     run(work)
 
 
-def test_connection_accepted_just_before_the_node_stops_is_closed() -> None:
+def test_connection_accepted_just_before_the_node_stops_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tenure.cluster.net.pending_handshakes.HANDSHAKE_TIMEOUT_S", 600.0)
+
     async def work(env: RealEnv) -> None:
         (name,) = addresses(1)
         node = Node(env, name)
@@ -305,7 +307,7 @@ def test_connection_accepted_just_before_the_node_stops_is_closed() -> None:
             listener._accept(listener._sockets[0])  # type: ignore[attr-defined]
             node.net.close()
             late.setblocking(False)
-            assert await asyncio.wait_for(asyncio.get_running_loop().sock_recv(late, 1), 2) == b""
+            assert await asyncio.wait_for(asyncio.get_running_loop().sock_recv(late, 1), 30) == b""
         await node.stop()
 
     run(work)
@@ -324,7 +326,7 @@ def test_a_listener_closed_during_a_shortage_stays_closed(monkeypatch: pytest.Mo
         env.call_later(0.3, turned.set_result, None)
         await turned
         with pytest.raises(OSError, match=r"[Rr]efused|Connect call failed"):
-            await open_client(env, Address.parse(name), client(), SECRET, 1.0)
+            await open_client(env, Address.parse(name), client(), SECRET, 30.0)
 
     run(work)
 

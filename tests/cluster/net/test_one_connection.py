@@ -163,9 +163,19 @@ def test_one_connection_per_pair_for_many_seeds_oneconn(seed: int) -> None:
     World(1_000 + seed).play()
 
 
+@pytest.mark.quick
+def test_pings_keep_an_idle_mesh_together(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Member, "_talk", lambda self, env: None)
+    monkeypatch.setattr(World, "inject_fault", lambda self: None)
+    world = World(0)
+    world.play()
+    assert [[what for _, what, _ in member.changes] for member in world.members] == [["up", "up"]] * 3
+
+
 @pytest.fixture
 def no_dial_delay(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mesh_module, "DIAL_DELAY_S", 0.0)
+    monkeypatch.setattr(mesh_module, "SIMULTANEOUS_DIAL_S", 60.0)
     # Delay pings, so that the test cannot pass because of one.
     monkeypatch.setattr(mesh_module, "PING_INTERVAL_S", 60.0)
 

@@ -36,7 +36,7 @@ REQUEST = object()
 def pair() -> Iterator[tuple[SharedSocket, socket.socket]]:
     ours, theirs = socket.socketpair()
     ours.setblocking(False)
-    theirs.settimeout(5)
+    theirs.settimeout(30)
     shared = SharedSocket(ours.fileno(), int)
     ours.close()
     yield shared, theirs
@@ -51,7 +51,7 @@ def readable(shared: SharedSocket) -> bool:
     return bool(select.select([shared.poller], [], [], 0)[0])
 
 
-def ask(shared: SharedSocket, waiting: dict[int, Any], within_ms: int = 2000) -> bytes | None:
+def ask(shared: SharedSocket, waiting: dict[int, Any], within_ms: int = 600_000) -> bytes | None:
     return shared.ask(waiting, NUMBER, REQUEST, frame(b"question"), within_ms)
 
 
@@ -152,14 +152,17 @@ def test_a_signal_hands_the_reply_to_the_io_thread_before_its_handler_runs(
     seen: list[bytes | None] = []
 
     def handler(*_: object) -> None:
-        theirs.sendall(reply(NUMBER))
-        seen.append(shared.read())
+        has_asked = select.select([theirs], [], [], 0)[0]
+        if has_asked and signal.setitimer(signal.ITIMER_REAL, 0)[1]:
+            theirs.sendall(reply(NUMBER))
+            seen.append(shared.read())
 
     before = signal.signal(signal.SIGALRM, handler)
-    signal.setitimer(signal.ITIMER_REAL, 0.05)
+    signal.setitimer(signal.ITIMER_REAL, 0.05, 0.05)
     try:
         assert ask(shared, {}) == b""
     finally:
+        signal.setitimer(signal.ITIMER_REAL, 0)
         signal.signal(signal.SIGALRM, before)
     assert seen == [reply(NUMBER)]
 
@@ -167,10 +170,15 @@ def test_a_signal_hands_the_reply_to_the_io_thread_before_its_handler_runs(
 def test_close_wakes_waiting_caller(pair: tuple[SharedSocket, socket.socket]) -> None:
     shared, theirs = pair
     waiting: dict[int, Any] = {}
-    timer = threading.Timer(0.05, shared.close)
-    timer.start()
+
+    def close_once_asked() -> None:
+        select.select([theirs], [], [])
+        shared.close()
+
+    closing = threading.Thread(target=close_once_asked)
+    closing.start()
     assert ask(shared, waiting) == b"", "the I/O thread closes it under the caller"
-    timer.join()
+    closing.join()
     assert waiting == {NUMBER: REQUEST}
     assert shared.read() == b""
     with pytest.raises(OSError, match="Broken pipe"):
@@ -198,7 +206,7 @@ def test_plain_connection_is_used_if_sharing_is_unsupported(monkeypatch: pytest.
 
     async def work(env: RealEnv) -> None:
         (node,) = await mesh(env, 1)
-        connection, _ = await open_client(env, Address.parse(node.address), client(), SECRET, 5.0)
+        connection, _ = await open_client(env, Address.parse(node.address), client(), SECRET, 30.0)
         assert isinstance(connection, SocketConnection)
         assert connection.ask({}, NUMBER, REQUEST, frame(b"question"), 100) is None
         data: list[bytes] = []
@@ -217,7 +225,7 @@ def test_plain_connection_is_used_if_sharing_is_unsupported(monkeypatch: pytest.
 def test_a_forked_child_keeps_no_copy_of_the_connection() -> None:
     async def work(env: RealEnv) -> None:
         (node,) = await mesh(env, 1)
-        connection, _ = await open_client(env, Address.parse(node.address), client(), SECRET, 5.0)
+        connection, _ = await open_client(env, Address.parse(node.address), client(), SECRET, 30.0)
         assert isinstance(connection, SharedConnection)
         child = os.fork()
         if not child:

@@ -156,7 +156,7 @@ def test_slow_backup_survives_expiry_of_previous_backup(monkeypatch: pytest.Monk
     over = threading.Event()
 
     def slow() -> bytes:
-        assert over.wait(10)
+        assert over.wait(30.0)
         return b"another state"
 
     states: list[Callable[[], bytes]] = [slow, lambda: b"state"]
@@ -187,44 +187,48 @@ def test_pending_backup_request_gets_reply_on_close() -> None:
 
 @pytest.mark.shows("E15")
 def test_grace_period_after_restore_is_not_reported_as_contention() -> None:
-    """A client gets `Unavailable` during the grace period, or acquires the lease afterward if it waits long enough."""
-    source, _ = with_node("admin")
-    with source:
-        assert source.acquire("job", lease_time=0.8) is not None
-        backup = decode(fetch_backup(raft_of(source), any_node=False, timeout_s=5.0), "backup")
-    coordinator, node = with_node("client")
+    coordinator, _ = restored(lease_time=600)
     with coordinator:
-        server = node.server
-        beginning = new_group_state(backup, ["local"])
-        assert beginning.wait_ms == 800
-        done = asyncio.run_coroutine_threadsafe(
-            _begin(server, beginning.state),
-            raft_of(coordinator).dispatcher._env._loop,  # type: ignore[attr-defined]
-        )
-        done.result(5)
-        assert 0 < coordinator.status().grants_in <= 0.8
+        assert 0 < coordinator.status().grants_in <= 600
         for wait_time in (0.0, 0.1):
             with pytest.raises(Unavailable, match="no leases are granted yet"):
-                coordinator.acquire("job", lease_time=1.0, wait_time=wait_time)
-        assert coordinator.acquire("job", lease_time=1.0, wait_time=20.0) is not None
+                coordinator.acquire("job", wait_time=wait_time)
+
+
+@pytest.mark.shows("E15")
+def test_waiting_client_is_served_after_the_grace_period() -> None:
+    coordinator, _ = restored(lease_time=0.8)
+    with coordinator:
+        lease = coordinator.acquire("job", wait_time=30.0)
+        assert lease is not None
         assert coordinator.status().grants_in == 0
+        assert lease.release()
 
 
 def test_idle_follower_reports_end_of_grace_period() -> None:
     """No batches arrive to advance cluster time, so the follower has to estimate it."""
-    source, _ = with_node("admin")
-    with source:
-        assert source.acquire("job", lease_time=0.8) is not None
-        backup = decode(fetch_backup(raft_of(source), any_node=False, timeout_s=5.0), "backup")
-    coordinator, node = with_node("client")
+    coordinator, node = restored(lease_time=0.8)
     with coordinator:
         server = node.server
         loop = raft_of(coordinator).dispatcher._env._loop  # type: ignore[attr-defined]
-        asyncio.run_coroutine_threadsafe(_begin(server, new_group_state(backup, ["local"]).state), loop).result(5)
         node.log.leader = "another"
         loop.call_soon_threadsafe(server.role_changed, False, node.log.term + 1, "another")
-        eventually(lambda: not server.cluster_clock.leading, 5.0, "the node is a follower")
-        eventually(lambda: server.status()["grants_in_ms"] == 0, 5.0, "the grace period has ended")
+        eventually(lambda: not server.cluster_clock.leading, 30.0, "the node is a follower")
+        eventually(lambda: server.status()["grants_in_ms"] == 0, 30.0, "the grace period has ended")
+
+
+def restored(lease_time: float) -> tuple[Coordinator, LocalNode]:
+    """Like ``with_node``, but the node starts from the backup of one that has granted a lease of this length."""
+    source, _ = with_node("admin")
+    assert source.acquire("job", lease_time=lease_time) is not None
+    backup = decode(fetch_backup(raft_of(source), any_node=False, timeout_s=30.0), "backup")
+    source.close(limit=0)
+    beginning = new_group_state(backup, ["local"])
+    assert beginning.wait_ms == 1000 * lease_time
+    coordinator, node = with_node("client")
+    loop = raft_of(coordinator).dispatcher._env._loop  # type: ignore[attr-defined]
+    asyncio.run_coroutine_threadsafe(_begin(node.server, beginning.state), loop).result(30)
+    return coordinator, node
 
 
 async def _begin(server: Any, state: bytes) -> None:

@@ -57,4 +57,4 @@ def test_each_node_learns_cluster_id_exactly_once() -> None:
                 server.close()
             env.close()
 
-    asyncio.run(asyncio.wait_for(main(), 5))
+    asyncio.run(asyncio.wait_for(main(), 30))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from typing import Any
 
 import pytest
@@ -24,11 +23,7 @@ def holders(node: LocalNode, name: bytes = NAME) -> list[bytes]:
 
 async def after_wait() -> None:
     """Wait until a one-millisecond wait time has expired."""
-    over = time.monotonic() + 0.003
-    for _ in range(1_000_000):
-        if time.monotonic() >= over:
-            break
-        await asyncio.sleep(0)
+    await asyncio.sleep(0.003)
     await turns()
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import time
 from typing import Any
 
 import pytest
@@ -144,19 +143,15 @@ def test_watch_returns_matching_events_without_gaps() -> None:
     run_on_node(scenario)
 
 
-def test_short_lease_expiry_is_not_delayed_by_longer_lease(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(server_module, "SWEEP_INTERVAL_S", 0.05)
-
+def test_short_lease_expiry_is_not_delayed_by_longer_lease() -> None:
     async def scenario(node: LocalNode) -> None:
         raw = await RawClient().open(node, b"W" * 16)
         await raw.ask(acquire(b"h" * 16))
         last = (await raw.ask(watch(None)))[2]
         await raw.ask([int(Op.ACQUIRE), b"s" * 16, b"short", 100, 1, 0, 0, b"test:1", b""])
         (rid,) = raw.send(watch(last + 1))
-        began = time.monotonic()
-        while rid not in raw.answers:
-            assert time.monotonic() - began < 30, "the sweep is waiting for the longer lease to expire"
-            await asyncio.sleep(0)
+        await asyncio.sleep(3 * server_module.SWEEP_INTERVAL_S)
+        assert rid in raw.answers, "the sweep is waiting for the longer lease to expire"
         assert [row[1:3] for row in raw.answers[rid][3]] == [[Event.EXPIRED, b"short"]]
 
     run_on_node(scenario)
@@ -171,18 +166,14 @@ def test_backlog_of_expired_leases_is_swept_promptly(monkeypatch: pytest.MonkeyP
         raw = await RawClient().open(node, b"W" * 16)
         for number in range(40):
             await raw.ask([int(Op.ACQUIRE), b"s%015d" % number, b"n%d" % number, 300, 1, 0, 0, b"test:1", b""])
-        began = time.monotonic()
-        while node.server.table.lease_count:
-            assert time.monotonic() - began < 10, "at one sweep per second this would take 20 s"
-            await asyncio.sleep(0)
+        await asyncio.sleep(5)
+        assert node.server.table.lease_count == 0, "at one sweep per second this would take 20 s"
 
     run_on_node(scenario)
 
 
 @pytest.mark.shows("D9")
 def test_sweep_rejected_during_leadership_transfer_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(server_module, "SWEEP_INTERVAL_S", 0.05)
-
     async def scenario(node: LocalNode) -> None:
         raw = await RawClient().open(node, b"W" * 16)
         last = (await raw.ask(watch(None)))[2]
@@ -198,10 +189,8 @@ def test_sweep_rejected_during_leadership_transfer_is_retried(monkeypatch: pytes
         monkeypatch.setattr(node.log, "propose", refuse_a_sweep)
         await raw.ask([int(Op.ACQUIRE), b"s" * 16, b"short", 100, 1, 0, 0, b"test:1", b""])
         (rid,) = raw.send(watch(last + 1))
-        began = time.monotonic()
-        while rid not in raw.answers:
-            assert time.monotonic() - began < 5, "the sweep was not retried"
-            await asyncio.sleep(0)
+        await asyncio.sleep(3 * server_module.SWEEP_INTERVAL_S)
+        assert rid in raw.answers, "the sweep was not retried"
         assert [row[1:3] for row in raw.answers[rid][3]] == [[Event.EXPIRED, b"short"]]
         assert len(refused) == 1
 

@@ -2,32 +2,27 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 
-from tenure._coordinator import Coordinator
-from tenure.cluster.client.backend import RaftBackend
-from tenure.cluster.embedded import LocalConnector, LocalNode
-from tenure.cluster.platform.env import RealEnv
+from tenure._connect_raft import raft_of
 from tenure.cluster.server.server import Server
-from tenure.core.runtime.io_thread import IoThread
-from tests.support import eventually
+from tenure.testing import FakeCoordinator
 
 
 @pytest.mark.shows("E16", "I7")
 def test_expired_lease_reads_as_free_before_sweep(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Server, "_arm_sweep", lambda self: None)
-    io = IoThread("tenure-io", RealEnv)
-
-    async def make() -> LocalNode:
-        return LocalNode(io.env)
-
-    node = io.run(make())
-    with Coordinator(RaftBackend(LocalConnector(node), io=io, at_close=node.close)) as coordinator:
+    with FakeCoordinator() as coordinator:
+        dispatcher: Any = raft_of(coordinator).dispatcher
+        node = dispatcher.link._connector.node
         for name in ("job", "other"):
             assert coordinator.acquire(name, lease_time=1.5) is not None
         assert coordinator.acquire("job") is None, "the lease is still held"
         applied_ms = node.server.table.time_ms
-        eventually(lambda: coordinator.state("other").leader is None, 10.0, "the later lease has expired")
+        coordinator.clock.advance(2)
+        assert coordinator.state("other").leader is None
         assert [lease.name for lease in coordinator.leases()] == []
         assert node.server.table.time_ms == applied_ms, "the reads were served without applying a batch"
         assert coordinator.state("job", consistent=True).leader is None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from typing import Any
 
 import pytest
@@ -204,7 +205,8 @@ def test_burst_of_requests_is_handled_in_slices_and_in_order() -> None:
         assert len([rid for rid in numbers if rid in greedy.answers]) == 3001
         assert (await other.ask(acquire(b"p" * 16)))[0] == Status.OK, "the abandoned request must not hold the lease"
 
-    run_on_node(scenario)
+    clock_reads = itertools.count()
+    run_on_node(scenario, busy_s=lambda: next(clock_reads) * 1e-4)
 
 
 def test_client_that_overflows_input_buffer_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:

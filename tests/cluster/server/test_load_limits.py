@@ -253,8 +253,7 @@ def test_slow_batch_reduces_batch_size(monkeypatch: pytest.MonkeyPatch) -> None:
         await ask_many()
         assert max(await ask_many()) == BATCH_MAX_OPS, "the batch size is restored once operations are fast again"
 
-    monkeypatch.setattr("tenure.core.runtime.env.boot_clock", lambda: Slow.now)
-    run_on_node(scenario)
+    run_on_node(scenario, busy_s=lambda: Slow.now)
 
 
 @pytest.mark.shows("G5")

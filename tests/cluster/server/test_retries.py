@@ -13,6 +13,7 @@ from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Hello
 from tenure.cluster.protocol.codec import frame, pack, unpack
 from tenure.cluster.protocol.codes import Op, Status
+from tests.simulation.virtual.loop import VirtualLoop
 
 pytestmark = pytest.mark.quick
 
@@ -75,9 +76,15 @@ def acquisition(acq_id: bytes, name: bytes = NAME) -> list[Any]:
     return [int(Op.ACQUIRE), acq_id, name, 60_000, 1, 0, 0, b"test:1", b""]
 
 
-def run_on_node(scenario: Callable[[LocalNode], Coroutine[Any, Any, None]]) -> None:
+def run_on_node(
+    scenario: Callable[[LocalNode], Coroutine[Any, Any, None]], busy_s: Callable[[], float] = lambda: 0.0
+) -> None:
+    """Run the scenario in virtual time, which passes while it sleeps. ``busy_s`` adds the time spent computing."""
+    loop = VirtualLoop()
+
     async def main() -> None:
-        env = RealEnv(asyncio.get_running_loop())
+        env = RealEnv(loop)
+        env.clock = lambda: 1000.0 + loop.time() + busy_s()
         node = LocalNode(env)
         try:
             await turns()
@@ -87,7 +94,10 @@ def run_on_node(scenario: Callable[[LocalNode], Coroutine[Any, Any, None]]) -> N
             node.close()
             env.close()
 
-    asyncio.run(main())
+    try:
+        loop.run_until_complete(main())
+    finally:
+        loop.close()
 
 
 @pytest.mark.shows("I5")

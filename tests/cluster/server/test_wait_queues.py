@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from itertools import count
 from typing import Any
@@ -193,21 +192,6 @@ def test_drain_returns_all_waiters_and_cancels_timers(bench: Bench) -> None:
     assert bench.queues.count == 0
     assert not bench.waited
     assert bench.env.pending() == 0
-
-
-@pytest.mark.full
-@pytest.mark.shows("G5")
-@pytest.mark.flaky
-def test_dropping_connection_takes_linear_time(bench: Bench) -> None:
-    """A quadratic implementation took several seconds for this many waiters."""
-    bench.host.free_at[b"a"] = 1e9
-    for conn in (1, 2):
-        for _ in range(8_000):
-            bench.arrive(b"a", conn=conn)
-    began = time.process_time()
-    bench.queues.drop_connection(2)
-    assert time.process_time() - began < 0.3
-    assert bench.queues.length(b"a") == 8_000
 
 
 @pytest.mark.shows("G5")

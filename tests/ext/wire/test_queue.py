@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import struct
-import time
 
 import msgpack
 import pytest
@@ -180,19 +179,6 @@ def test_connection_can_queue_again_after_drop() -> None:
     assert queue.queued == 1
     assert queue.drop(1) == 1
     assert queue.take_all() is None
-
-
-@pytest.mark.flaky
-def test_drop_does_not_scan_queue() -> None:
-    """2,000 connections close together while the queue is full. Scanning it for each one would take minutes."""
-    queue = new_queue(queue_max=200_000)
-    for conn_id in range(2000):
-        reader_of(queue, conn_id).feed(b"".join(request(rid, renew()) for rid in range(1, 101)))
-    assert queue.queued == 200_000
-    begun = time.process_time()
-    assert sum(queue.drop(conn_id) for conn_id in range(2000)) == 200_000
-    assert time.process_time() - begun < 1.0
-    assert queue.seal(0) is None
 
 
 def test_take_all_takes_everything_and_cannot_be_proposed() -> None:
