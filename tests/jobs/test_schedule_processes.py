@@ -31,9 +31,8 @@ def test_no_duplicate_run_with_kills_pauses_and_manual_runs(tenure_group: NodeGr
         return len(list(tmp_path.iterdir()))
 
     def is_idle() -> bool:
-        """Return whether the newest run has finished or its process has died."""
-        runs = schedules.state("job").runs
-        return not runs or runs[0].outcome != "running"
+        """Return whether every run that has started has finished or lost its process."""
+        return all(run.outcome != "running" for run in schedules.state("job").runs)
 
     with tenure.connect(tenure_group.endpoints) as coordinator:
         schedules = coordinator.jobs
@@ -45,7 +44,8 @@ def test_no_duplicate_run_with_kills_pauses_and_manual_runs(tenure_group: NodeGr
                 eventually(lambda at=before: count() > at + 1, 30, "the schedule runs")  # type: ignore[misc]
                 schedules.pause("job")
                 eventually(is_idle, 20)
-                paused = schedules.state("job").runs[0].token
+                # The newest run has no token if it was created, but not started, before the pause.
+                paused = max(run.token for run in schedules.state("job").runs)
                 schedules.run_now("job")
                 running[0].kill()
                 running.pop(0).communicate()
