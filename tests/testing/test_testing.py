@@ -9,6 +9,7 @@ import threading
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -375,3 +376,15 @@ def test_record_watch_and_job_commands_work_with_frozen_clock(
     assert tenure.job(tenure_fake, "report")(print).submit("a")
     tenure_fake.jobs.pause("report")
     assert tenure_fake.jobs.state("report").paused
+
+
+def test_eventually_checks_once_more_after_a_pause(monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = Mock(monotonic=Mock(return_value=0.0))
+    monkeypatch.setattr("tenure.testing._eventually.time", clock)
+
+    def pause_after_looking() -> bool:
+        is_later = bool(clock.monotonic())
+        clock.monotonic.return_value = 60.0
+        return is_later
+
+    eventually(pause_after_looking, within_s=5)

@@ -23,7 +23,11 @@ def eventually(predicate: Callable[[], object], within_s: float = 5.0, what: str
     >>> eventually(lambda: 1 + 1 == 2, within_s=1)
     """
     deadline = time.monotonic() + within_s
-    while not predicate():
-        if not time.monotonic() < deadline:
+    while True:
+        # Read the clock first, so that the predicate gets another chance if this process is paused after calling it.
+        is_in_time = time.monotonic() < deadline
+        if predicate():
+            return
+        if not is_in_time:
             raise AssertionError(f"condition not met within {within_s:g} s: {what or predicate}")
         time.sleep(POLL_S)
