@@ -207,7 +207,6 @@ def test_journal_behaves_like_list(machine: type[JournalMachine], examples: int)
             max_examples=examples,
             stateful_step_count=25,
             deadline=None,
-            derandomize=True,
             suppress_health_check=list(HealthCheck),
         ),
     )
