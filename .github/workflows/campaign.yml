@@ -1,5 +1,5 @@
-# The campaign tier, and the tests of scale. Each run explores new seeds, and prints the commands that reproduce its
-# failures.
+# The campaign tier, the time limits and the tests of scale. Each run explores new seeds, and prints the commands that
+# reproduce its failures.
 name: Campaign
 
 on:
@@ -36,7 +36,7 @@ jobs:
         part: ${{ fromJSON(needs.plan.outputs.parts) }}
         command: [tox -e campaign -- --factor 50 --only]
         include:
-          - { part: bench/scale, command: tox -e scale -- }
+          - { part: bench/timing bench/scale, command: tox -e scale -- }
     runs-on: ubuntu-24.04
     timeout-minutes: 360
     container:
@@ -50,6 +50,8 @@ jobs:
         with:
           init-shell: none
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: .ci/install-tools /opt/tools faults postgresql pgbouncer redis valkey && echo /opt/tools/bin >>"$GITHUB_PATH"
+      - run: .ci/install-tools /opt/tools faults browser postgresql pgbouncer redis valkey && echo /opt/tools/bin >>"$GITHUB_PATH"
       - run: python -m pip install tox
       - run: ${{ matrix.command }} ${{ matrix.part }}
+        env:
+          TEST_SEED: ${{ github.run_number }}

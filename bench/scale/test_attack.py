@@ -180,7 +180,8 @@ class LegitimateClient:
         return f"the machine is too busy: the processes ran for {had.ran_s:.1f} s and waited for {had.waited_s:.1f} s"
 
     def _grant(self, name: str, new: bool) -> Grant:
-        at, before = boot_clock(), self._cpu_times()
+        at = boot_clock()
+        before = self._cpu_times()
         with self._client(new) as client:
             lease = client.acquire(name)
             grant = Grant(name, boot_clock() - at, self._cpu_times().since(before).waited_s)

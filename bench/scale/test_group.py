@@ -52,12 +52,14 @@ def test_ten_thousand_leases_for_five_minutes(tmp_path: Path, monkeypatch: pytes
         assert None not in leases
         leader = group.leader()
         renewals.clear()
-        index, epoch = coordinator.status().commit_index, coordinator.status().term
-        used, own, begun = cpu_times_of(leader.pid).ran_s, time.process_time(), boot_clock()
+        before = coordinator.status()
+        used = cpu_times_of(leader.pid).ran_s
+        own = time.process_time()
+        begun = boot_clock()
         time.sleep(300)
         lasted = boot_clock() - begun
         sent = len(renewals)
-        entries = coordinator.status().commit_index - index
+        entries = coordinator.status().commit_index - before.commit_index
         figures = {
             "seconds": round(lasted, 1),
             "renewals": sent,
@@ -72,7 +74,7 @@ def test_ten_thousand_leases_for_five_minutes(tmp_path: Path, monkeypatch: pytes
         # There must be one renewal per third of the lease time for all leases together, and no other log entries.
         third_s = lease_s * RENEW_AT
         assert lasted / (third_s * (1 + RENEW_SPREAD)) - 2 <= sent <= lasted / third_s + 1, figures
-        if coordinator.status().term == epoch:
+        if coordinator.status().term == before.term:
             assert entries <= sent + 2, figures
         assert figures["leader_cpu"] < LEADER_CPU_MAX, figures
         coordinator.close(limit=0)

@@ -78,7 +78,8 @@ def test_5000_customers_are_billed_once_despite_kill_and_rate_limit(project: Pat
         database = {"ENGINE": "django.db.backends.postgresql", "NAME": "postgres"}
         database |= {key.upper(): parts.get(key, "") for key in ("user", "password", "host", "port")}
         settings = f"DATABASES = {{'default': {database!r}}}"
-        stripe.latency_s, stripe.rate_limit = 0.1, 100
+        stripe.latency_s = 0.1
+        stripe.rate_limit = 100
         with (
             servers_of(project, settings, CUSTOMERS="5000", **stripe_variables(stripe)) as servers,
             tenure.connect(url) as coordinator,

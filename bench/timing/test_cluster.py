@@ -13,8 +13,9 @@ import tenure
 from tenure.cluster.embedded import ELECTIONS
 from tenure.core.runtime.env import boot_clock
 from tests.cli import test_guard, test_lock
+from tests.cli.test_lock import locks
 from tests.cluster import test_killed_leader, test_prefork
-from tests.cluster.faults import test_regions
+from tests.cluster.faults import test_network_namespaces, test_regions
 from tests.cluster.faults.support_group import LinkedGroup, NamespaceGroup, status_of
 from tests.cluster.faults.support_netns import inside, network
 from tests.cluster.net.proc_counters import cpu_times_of
@@ -26,6 +27,8 @@ from tests.ext.wire.test_queue import new_queue, reader_of
 from tests.support import eventually
 from tests.support.nodes import NodeGroup
 
+__all__ = ["locks"]
+
 LINUX_ONLY = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 
 
@@ -33,13 +36,6 @@ LINUX_ONLY = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 def group(tmp_path: Path) -> Iterator[NodeGroup]:
     with NodeGroup(tmp_path) as started:
         yield started
-
-
-@pytest.fixture
-def locks(group: NodeGroup, tmp_path: Path) -> Iterator[test_lock.Locks]:
-    made = test_lock.Locks(group, tmp_path)
-    yield made
-    made.close()
 
 
 def test_guard_kills_its_command_within_a_tenth_of_a_second(tmp_path: Path) -> None:
@@ -102,6 +98,10 @@ def test_client_quickly_finds_the_successor_of_a_silent_leader(tmp_path: Path) -
         assert boot_clock() - began < 1.8
         assert not lease.lost.wait(3.5)
         assert lease.release()
+
+
+def test_client_quickly_finds_the_new_leader_behind_mapped_ports(tmp_path: Path) -> None:
+    assert max(test_network_namespaces.fail_over_behind_mapped_ports(tmp_path)) < 1.8
 
 
 def test_distance_between_regions_causes_no_election(tmp_path: Path) -> None:

@@ -10,8 +10,7 @@ from tests.support.seeds import first_seed
 
 @pytest.mark.shows("I1")
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("events", [6])
 @pytest.mark.parametrize("kind", ["raft", "postgresql"])
-def test_two_best_living_processes_lead_without_overlap_or_flapping(kind: str, events: int) -> None:
+def test_two_best_living_processes_lead_without_overlap_or_flapping(kind: str) -> None:
     # A lease that expired on a busy machine would count as flapping.
-    assert run(kind, events, first_seed(), lease_s=6)
+    assert run(kind, 6, first_seed(), lease_s=6)

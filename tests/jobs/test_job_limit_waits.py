@@ -176,7 +176,8 @@ def test_slot_of_another_limit_does_not_make_the_attempt_count(coordinator: tenu
 
 @pytest.mark.parametrize("each", [None, lambda run, after: [] if after else [1]], ids=["run", "loop"])
 def test_shutdown_returns_a_waiting_run_to_the_queue(coordinator: tenure.Coordinator, each: Any) -> None:
-    limit, blocker = Limit(coordinator, "mail", 1, wait_time=60), coordinator.acquire("mail")
+    limit = Limit(coordinator, "mail", 1, wait_time=60)
+    blocker = coordinator.acquire("mail")
     calls: list[str] = []
     cleaned = threading.Event()
     assert blocker is not None

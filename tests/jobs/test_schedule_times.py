@@ -166,7 +166,7 @@ GAPS = st.builds(
 
 
 @pytest.mark.full
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=200)
 @given(PLANS, st.lists(GAPS, max_size=3), st.lists(st.tuples(SPANS, st.booleans()), min_size=1, max_size=6))
 def test_every_time_up_to_the_cursor_has_run_or_is_in_exactly_one_skipped_range(
     plan: Plan, gaps: list[Gap], wakeups: list[tuple[int, bool]]

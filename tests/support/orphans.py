@@ -2,23 +2,13 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
 from tenure.cli.guard import _PR_SET_CHILD_SUBREAPER, prctl
-
-
-def _children() -> set[int]:
-    found = set()
-    for process in Path("/proc").glob("[0-9]*"):
-        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-            if int((process / "stat").read_bytes().rpartition(b")")[2].split()[1]) == os.getpid():
-                found.add(int(process.name))
-    return found
+from tests.support.stalls import children
 
 
 @pytest.fixture
@@ -28,9 +18,9 @@ def adopt_orphans() -> Iterator[None]:
     Otherwise init adopts them. Because init is an ancestor of every holder, the witnesses of all other tests would have
     to wait for them before releasing a dead holder's leases.
     """
-    before = _children()
+    before = set(children([os.getpid()]))
     assert prctl(_PR_SET_CHILD_SUBREAPER, 1)
     yield
     assert prctl(_PR_SET_CHILD_SUBREAPER, 0)
-    for orphan in _children() - before:
+    for orphan in set(children([os.getpid()])) - before:
         os.waitpid(orphan, os.WNOHANG)

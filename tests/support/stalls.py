@@ -56,7 +56,7 @@ def _status(process: Path) -> dict[str, str]:
     return {key: value.strip() for key, _, value in (line.partition(":") for line in lines)}
 
 
-def _children(parents: list[int]) -> list[int]:
+def children(parents: list[int]) -> list[int]:
     return [int(each.name) for each in Path("/proc").glob("[0-9]*") if int(_status(each).get("PPid", 0)) in parents]
 
 
@@ -79,7 +79,7 @@ def stalled(pid: int, *, with_descendants: bool) -> Iterator[None]:
                 if not is_stopped(each):
                     resume.callback(_send, each, signal.SIGCONT)
                     _send(each, signal.SIGSTOP)
-            generation = _children(generation) if with_descendants else []
+            generation = children(generation) if with_descendants else []
         yield
 
 

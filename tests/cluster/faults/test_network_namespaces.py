@@ -9,6 +9,7 @@ import pytest
 
 import tenure
 from tenure.cluster.platform.sockets import is_local, source_address
+from tenure.core.runtime.env import boot_clock
 from tests.cluster.faults.support_group import NODE_PORT, STEADY, NamespaceGroup, leads, status_of
 from tests.cluster.faults.support_netns import NETWORK, inside, network
 from tests.support import eventually
@@ -48,8 +49,9 @@ def test_leader_link_goes_down_and_up_again(tmp_path: Path) -> None:
         assert lease.release()
 
 
-@pytest.mark.shows("H8")
-def test_client_finds_the_new_leader_behind_mapped_ports(tmp_path: Path) -> None:
+def fail_over_behind_mapped_ports(tmp_path: Path) -> list[float]:
+    """Kill the Raft leader twice, and return how long the client's next request took each time."""
+    took_s = []
     with network(3) as net, inside(net.hub):
         # The nodes know each other by addresses that clients cannot reach.
         inner = [f"{address}:{NODE_PORT}" for address in net.map_ports()]
@@ -68,7 +70,9 @@ def test_client_finds_the_new_leader_behind_mapped_ports(tmp_path: Path) -> None
                     assert lease is not None
                     old = nodes[str(coordinator.status().leader)]
                     old.kill()
+                    killed_at = boot_clock()
                     assert lease.release()
+                    took_s.append(boot_clock() - killed_at)
                     old.start()
                     eventually(
                         lambda: coordinator.status().has_quorum and _all_connected(coordinator),
@@ -78,6 +82,12 @@ def test_client_finds_the_new_leader_behind_mapped_ports(tmp_path: Path) -> None
         finally:
             for node in nodes.values():
                 node.kill()
+    return took_s
+
+
+@pytest.mark.shows("H8")
+def test_client_finds_the_new_leader_behind_mapped_ports(tmp_path: Path) -> None:
+    fail_over_behind_mapped_ports(tmp_path)
 
 
 def test_local_addresses_are_recognized_although_any_address_can_be_bound() -> None:

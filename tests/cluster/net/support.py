@@ -25,7 +25,7 @@ SECRET = b"a long random secret"
 POLL_S = 0.005
 
 # Settings for property tests: deterministic examples, and no deadline because the machine may be busy.
-quick = settings(deadline=None, max_examples=60)
+quick = settings(max_examples=60)
 
 _started: list[Node] = []
 

@@ -19,7 +19,7 @@ entries = st.lists(st.tuples(numbers, st.binary(max_size=300)), max_size=40)
 
 
 @pytest.mark.full
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=300)
 @given(numbers, floats, numbers, numbers, numbers, entries)
 def test_append_encoding_matches_msgpack(
     term: int, sent: float, prev: int, prev_term: int, commit: int, commands: list[tuple[int, bytes]]
@@ -29,7 +29,7 @@ def test_append_encoding_matches_msgpack(
     assert _peer.decode(made[4:]) == [1, term, sent, prev, prev_term, commit, commands]
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=300)
 @given(numbers, floats, numbers, st.booleans(), st.booleans())
 def test_ack_encoding_matches_msgpack(term: int, sent: float, index: int, agreed: bool, voter: bool) -> None:
     made = _peer.ack_frame(term, sent, index, agreed, voter)
@@ -78,7 +78,7 @@ def test_decode_rejects_truncated_padded_and_mistyped_messages(message: list[Any
 
 
 @pytest.mark.full
-@settings(max_examples=500, deadline=None)
+@settings(max_examples=500)
 @given(
     st.one_of(
         st.binary(max_size=80),

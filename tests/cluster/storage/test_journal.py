@@ -206,7 +206,6 @@ def test_journal_behaves_like_list(machine: type[JournalMachine], examples: int)
         settings=settings(
             max_examples=examples,
             stateful_step_count=25,
-            deadline=None,
             suppress_health_check=list(HealthCheck),
         ),
     )

@@ -1,4 +1,4 @@
-"""Tables with many leases: index growth, memory use, latency and sweep order."""
+"""Tables with many leases: index growth, memory use and sweep order."""
 
 from __future__ import annotations
 

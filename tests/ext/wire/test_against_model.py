@@ -126,5 +126,5 @@ class WireMachine(RuleBasedStateMachine):
         assert self.queue.takes(False) == self.model.takes(False)
 
 
-WireMachine.TestCase.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
+WireMachine.TestCase.settings = settings(max_examples=60, stateful_step_count=40)
 TestWire = pytest.mark.quick(WireMachine.TestCase)

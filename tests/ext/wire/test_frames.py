@@ -9,7 +9,7 @@ from typing import Any
 
 import msgpack
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from tenure.cluster._wire import FrameReader, RequestQueue, WireError
@@ -230,7 +230,6 @@ def test_hot_operations_make_no_python_objects() -> None:
 
 
 @given(data=st.binary(max_size=300), places=st.lists(st.integers(0, 300), max_size=5))
-@settings(deadline=None)
 def test_garbage_is_left_to_python_or_raises_wire_error(data: bytes, places: list[int]) -> None:
     queue = new_queue()
     reader = FrameReader(queue, 1, 200)
@@ -245,7 +244,6 @@ def test_garbage_is_left_to_python_or_raises_wire_error(data: bytes, places: lis
 
 
 @given(flips=st.lists(st.tuples(st.integers(0, 10_000), st.integers(0, 255)), min_size=1, max_size=3))
-@settings(deadline=None)
 def test_corrupted_request_is_passed_on_unchanged(flips: list[tuple[int, int]]) -> None:
     changed = bytearray(payload(1, acquire(metadata=b"m" * 40)))
     for place, value in flips:

@@ -7,7 +7,7 @@ from collections import defaultdict
 
 import msgpack
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from tenure.cluster._wire import Batch, FrameReader, RequestQueue
@@ -52,7 +52,6 @@ def read_frames(data: bytes) -> list[list[object]]:
         max_size=60,
     ),
 )
-@settings(deadline=None)
 def test_each_reply_is_routed_to_its_connection(to: list[int], answers: list[list[object]]) -> None:
     answers = answers[: len(to)]
     frames, slow = sealed_for(to).route(b"".join(msgpack.packb(a) for a in answers))
@@ -130,7 +129,6 @@ def test_replies_not_matching_batch_raise_runtime_error(replies: bytes) -> None:
 
 
 @given(replies=st.binary(max_size=60))
-@settings(deadline=None)
 def test_arbitrary_replies_are_routed_or_raise(replies: bytes) -> None:
     sealed = sealed_for([1, 0, 2])
     try:
