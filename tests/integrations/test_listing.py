@@ -14,7 +14,9 @@ import tenure
 from tenure.core.backend import Write
 from tenure.integrations import _listing
 from tenure.integrations._listing import SchedulerEntry, SchedulerListing
+from tenure.jobs.storage import JobStorage
 from tenure.jobs.storage.access import BackendAccess
+from tenure.testing import FakeCoordinator
 from tests.support import eventually
 from tests.support.losses import declare_restore
 
@@ -65,6 +67,29 @@ def test_run_request_from_before_lost_writes_is_skipped_but_later_one_runs(beat:
     beat.jobs.run_now("report")
     beat.settle()
     assert beat.sent == [1]
+
+
+def test_requested_run_does_not_start_under_a_lease_that_was_lost_during_the_write(
+    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    real = JobStorage.write
+
+    async def lose_the_lease(storage: JobStorage, name: str, record: Any) -> Any:
+        written = await real(storage, name, record)
+        if getattr(record, "followed_ms", 0):
+            tenure_fake.lose("beat")
+        return written
+
+    monkeypatch.setattr(_listing, "POLL_S", 0.0)
+    monkeypatch.setattr(JobStorage, "write", lose_the_lease)
+    beat = Beat(tenure_fake)
+    beat.listing.lead(tenure_fake.acquire("beat") or pytest.fail("not granted"))
+    beat.settle()
+    beat.jobs.run_now("report")
+    beat.listing.changed()
+    eventually(lambda: "reason=lease_lost" in caplog.text or beat.sent, 20)
+    beat.listing.finish()
+    assert beat.sent == []
 
 
 def test_run_request_is_not_lost_if_the_backend_is_slow(beat: Beat, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -163,7 +163,7 @@ class SchedulerListing:
                 self._cursors[name] = await storage.read(Cursor, name) or Cursor()
             cursor, next_ms = self._cursors[name], None if entry.next_run is None else ms_of(entry.next_run.timestamp())
             if abs((next_ms or 0) - (cursor.next_ms or 0)) > NEXT_STEP_MS:
-                await self._write_cursor(name, replace(cursor, next_ms=next_ms))
+                await self._write_cursor(storage, name, replace(cursor, next_ms=next_ms))
             control = storage.control(name)
             if entry.run is not None and control.requested_ms > cursor.followed_ms and not control.request_is_paused:
                 await self._handle_request(name, entry.run, lease)
@@ -179,17 +179,18 @@ class SchedulerListing:
         if suspect:
             cursor.skipped = [*cursor.skipped, Skip(requested_ms, requested_ms, "lost_writes")][-SKIPS_KEPT:]
         lease.check()
-        await self._write_cursor(name, cursor)
-        if suspect:
+        # Use the coordinator's own timeout. If this write took effect after timing out, the request would be lost.
+        await self._write_cursor(JobStorage(self._coordinator.blocking), name, cursor)
+        if suspect or lease.confidence == "lost":
             id = run_id(requested_ms)
-            log.warning("job.skipped name=%s first=%s last=%s reason=%s", name, id, id, "lost_writes")
+            reason = "lost_writes" if suspect else "lease_lost"
+            log.warning("job.skipped name=%s first=%s last=%s reason=%s", name, id, id, reason)
         else:
             call_user_code(run)
 
-    async def _write_cursor(self, name: str, cursor: Cursor) -> None:
+    async def _write_cursor(self, storage: JobStorage, name: str, cursor: Cursor) -> None:
         del self._cursors[name]
-        # Use the coordinator's own timeout. If this write took effect after it had timed out, a request would be lost.
-        if not await JobStorage(self._coordinator.blocking).write(name, cursor):
+        if not await storage.write(name, cursor):
             # The record was changed by a previous leader, or deleted when an operator removed the entry.
             self._times = None
             raise VersionConflictError(f"another process has changed the records of {name!r}", "they will be reloaded")
