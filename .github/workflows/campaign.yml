@@ -42,6 +42,8 @@ jobs:
     container:
       image: python:3.11-bookworm
       options: --privileged --init
+    env:
+      REQUIRED_STORES: postgresql pgbouncer redis valkey etcd kubernetes consul mysql mariadb zookeeper mongodb dynamodb
     steps:
       - uses: actions/checkout@v4
         with:
@@ -50,7 +52,7 @@ jobs:
         with:
           init-shell: none
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: .ci/install-tools /opt/tools faults browser postgresql pgbouncer redis valkey && echo /opt/tools/bin >>"$GITHUB_PATH"
+      - run: echo "$REQUIRED_STORES" | xargs .ci/install-tools /opt/tools faults browser && echo /opt/tools/bin >>"$GITHUB_PATH"
       - run: python -m pip install tox
       - run: ${{ matrix.command }} ${{ matrix.part }}
         env:

@@ -9,13 +9,14 @@ import tenure
 from tests.cli.test_any_address import run
 from tests.health.support import await_problems
 from tests.stores.support_servers import Redis
+from tests.support.real_time import despite_timeouts
 
 
 def test_an_outage_is_followed_by_an_incident(tmp_path: Path) -> None:
     with Redis().running() as server:
         url = f"{server.url}?grace=2"
         run(tmp_path, f"init --connect {url}")
-        with tenure.connect(url, timeout=1) as coordinator:
+        with despite_timeouts(lambda: tenure.connect(url, timeout=1)) as coordinator:
             coordinator.records.put("key", b"value", timeout=30)
             await_problems(coordinator)
             server.stop()

@@ -72,7 +72,7 @@ class Replicas:
         self.reader.save("shop/wsgi.py", APPLICATION)
 
     def start(self, name: str) -> Terminal:
-        return self.reader.start(typed("docs/once.md", "schema-v3").replace("schema-v3", f"{name} --lease-time 1"))
+        return self.reader.start(typed("docs/once.md", "schema-v3").replace("schema-v3", f"{name} --lease-time 8"))
 
     def calls(self) -> int:
         """Return how many times Alembic was run."""

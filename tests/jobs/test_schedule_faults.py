@@ -99,7 +99,7 @@ def test_killed_run_is_reported_until_next_run_succeeds(tenure_fake: FakeCoordin
 KILLED_IN_ITS_RUN = f"""
 import os, signal, sys, tenure
 with tenure.connect(sys.argv[1]) as coordinator:
-    schedule = tenure.scheduled(coordinator, "job", cron="{NEVER}", lease_time=1)
+    schedule = tenure.scheduled(coordinator, "job", cron="{NEVER}", lease_time=5)
     with schedule(lambda due: os.kill(os.getpid(), signal.SIGKILL)):
         coordinator.jobs.run_now("job")
         signal.pause()

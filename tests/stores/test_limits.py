@@ -341,7 +341,12 @@ def test_hanging_waiters_do_not_block_renewal(url: str, monkeypatch: pytest.Monk
             waiters = [asyncio.create_task(coordinator.acquire("job", wait_time=1)) for _ in range(30)]
             try:
                 await asyncio.to_thread(hanging.wait, 30)
-                await asyncio.to_thread(wait_for_renewal, lease)
+                renewed = asyncio.create_task(asyncio.to_thread(wait_for_renewal, lease))
+                # The waiters must never run out, because that would let the renewal through in any case.
+                while not renewed.done():
+                    waiters.append(asyncio.create_task(coordinator.acquire("job", wait_time=1)))
+                    await asyncio.sleep(0.02)
+                await renewed
             finally:
                 resume.set()
             await asyncio.gather(*waiters)
