@@ -67,6 +67,7 @@ class RaftNode:
         self._timer: Timer | None = None
         self._timer_at = inf
         self._late_rounds = self._pauses = 0
+        self._was_stalled = False
         self._pause_s = 0.0
         self._sealed_at = self._leader_seen_at = self._reported_since = -inf
         check_directory(storage.meta, config)
@@ -329,21 +330,22 @@ class RaftNode:
         half a second deposed a healthy leader in 20 out of 20 trials. The timeout is deferred at most LATE_ROUNDS_MAX
         times in a row, so that a permanently overloaded node can still start an election.
         """
+        # A pause that is long enough for the other nodes to elect a new leader is logged as a possible cause.
+        is_stalled = lateness_s >= self._runtime.config.election_min_s
+        if is_stalled and not self._was_stalled:
+            logger.warning(
+                "raft.stalled node=%s for_ms=%d hint=this process was suspended, or a long call held the GIL",
+                self.node_id,
+                lateness_s * 1000,
+            )
+        self._was_stalled = is_stalled
         if lateness_s < TIMER_LATE_S or self._late_rounds >= LATE_ROUNDS_MAX:
             self._late_rounds = 0
             return False
         self._late_rounds += 1
         self._pauses += 1
         self._pause_s += lateness_s
-        if lateness_s >= self._runtime.config.election_min_s and self._late_rounds == 1:
-            # The pause was long enough for the other nodes to elect a new leader, so log it as a possible cause.
-            logger.warning(
-                "raft.stalled node=%s for_ms=%d hint=this process was suspended, or a long call held the GIL",
-                self.node_id,
-                lateness_s * 1000,
-            )
-        else:
-            logger.debug("raft.timer_late node=%s late_ms=%d", self.node_id, lateness_s * 1000)
+        logger.debug("raft.timer_late node=%s late_ms=%d", self.node_id, lateness_s * 1000)
         return True
 
     def _report_missing_leader(self, now: float) -> None:

@@ -395,3 +395,15 @@ def test_fresh_majority_expires_after_shortest_member_timeout() -> None:
     assert w["A"].raft.has_fresh_majority()
     w.now = sent + 0.25
     assert not w["A"].raft.has_fresh_majority()
+
+
+def test_long_pause_is_logged_although_the_timer_before_it_was_late_too(caplog: pytest.LogCaptureFixture) -> None:
+    w = World()
+    w.form("A")
+    w.heartbeat("A", "BC")
+    w.heartbeat("A", "BC")
+    caplog.clear()
+    w.tick("A", 0.15)
+    assert "raft.stalled" not in caplog.text
+    w.tick("A", 2.0)
+    assert "raft.stalled node=A" in caplog.text
