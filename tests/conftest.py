@@ -10,8 +10,9 @@ from __future__ import annotations
 import os
 import signal
 from collections import Counter
-from collections.abc import Generator
+from collections.abc import Generator, Iterator
 from typing import Any
+from unittest import mock
 
 import hypothesis
 import pytest
@@ -65,6 +66,19 @@ def pytest_configure(config: pytest.Config) -> None:
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
     stalls.skip_if_exempt(item)
+
+
+@pytest.fixture
+def caplog(caplog: pytest.LogCaptureFixture) -> Iterator[pytest.LogCaptureFixture]:
+    """Make pytest's fixture wait for tenure's logging thread whenever a test reads it."""
+    handler = vars(pytest.LogCaptureFixture)["handler"].fget
+
+    def flushed(fixture: object) -> object:
+        logs.flush(30)
+        return handler(fixture)
+
+    with mock.patch.object(pytest.LogCaptureFixture, "handler", property(flushed)):
+        yield caplog
 
 
 @pytest.hookimpl(wrapper=True)
