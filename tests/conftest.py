@@ -27,7 +27,6 @@ from tests.support.orphans import adopt_orphans as adopt_orphans
 from tests.support.postgres import postgres as postgres
 from tests.support.seeds import FIXED_SEED, first_seed
 from tests.support.tiers import pytest_collection_modifyitems as pytest_collection_modifyitems
-from tests.support.tiers import pytest_itemcollected as pytest_itemcollected
 
 # Keep the developer's own TENURE_* settings from affecting the commands that the tests start.
 for name in [name for name in os.environ if name.startswith("TENURE_")]:

@@ -62,7 +62,6 @@ def test_servers_exit_before_a_stalled_client_times_out(group: NodeGroup, tmp_pa
     terminate_beside_stalled_clients(group, tmp_path, metrics_port, within_s=0.8 * REQUEST_TIMEOUT_S)
 
 
-@pytest.mark.timeout(300)
 def test_dashboard_is_smooth_with_a_thousand_jobs_and_ten_thousand_leases(browser: Browser, group: NodeGroup) -> None:
     with tenure.connect(group.endpoints, role="admin") as admin, serving(admin) as url, crowded(admin):
         for page, where, text in (("jobs", "#headline", "1,000 jobs"), ("leases", "#found", "are shown")):

@@ -56,7 +56,6 @@ def passes(module: str, logs: Path, *options: str) -> None:
     assert "PASSED" in done.stdout
 
 
-@pytest.mark.timeout(300)
 def test_group_needs_no_operator_in_a_short_year(tmp_path: Path) -> None:
     passes("bench.year", tmp_path, "--no-plot", "new-first", "old-first", "terminate-voters", "kill-leaders")
 

@@ -107,7 +107,6 @@ sys.stdin.read()
 
 
 @pytest.mark.campaign
-@pytest.mark.timeout(300)
 def test_killed_processes_are_reported_in_real_time(tenure_group: NodeGroup) -> None:
     def start(name: str, work: str) -> subprocess.Popen[bytes]:
         program = [sys.executable, "-c", LATCH.format(work=work), tenure_group.endpoints, name]

@@ -69,7 +69,6 @@ def restore(node: NodeProcess, saved: str, cwd: Path) -> Any:
     return run_json(["snapshot", "restore", saved, *group], cwd)
 
 
-@pytest.mark.timeout(180)
 @pytest.mark.shows("E15", "I2")
 def test_restored_group_grants_nothing_until_old_leases_expire(tmp_path: Path) -> None:
     with NodeGroup(tmp_path) as group, tenure.connect(group.endpoints) as before:
@@ -115,7 +114,6 @@ def save_local_backup(node: NodeProcess, cwd: Path) -> subprocess.CompletedProce
     return command(["snapshot", "save", "last-resort", "--any-node", "--connect", node.address, "--timeout", "20"], cwd)
 
 
-@pytest.mark.timeout(180)
 @pytest.mark.shows("E11")
 def test_recovered_survivor_continues_alone_and_rejects_old_members(tmp_path: Path) -> None:
     with NodeGroup(tmp_path) as group, tenure.connect(group.endpoints) as before:

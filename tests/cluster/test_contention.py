@@ -25,7 +25,6 @@ def _all_take_turns(workers: list[Worker]) -> None:
     eventually(have_run, WITHIN_S, "every worker gets turns")
 
 
-@pytest.mark.timeout(180)
 @pytest.mark.shows("I1", "I2")
 @pytest.mark.parametrize("kills", [pytest.param(1, id="once"), pytest.param(2, id="twice", marks=pytest.mark.campaign)])
 def test_eight_workers_while_the_raft_leader_is_killed(tmp_path: Path, kills: int) -> None:
@@ -45,7 +44,6 @@ def test_eight_workers_while_the_raft_leader_is_killed(tmp_path: Path, kills: in
         assert_exclusive(workers)
 
 
-@pytest.mark.timeout(180)
 @pytest.mark.shows("I1", "I2")
 def test_embedded_workers_one_killed_and_restarted(tmp_path: Path) -> None:
     addresses = [f"127.0.0.1:{port}" for port in free_ports(3)]

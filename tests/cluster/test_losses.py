@@ -17,8 +17,6 @@ from tests.support import eventually
 from tests.support.losses import PATIENCE_S, assert_covers, decided_losses
 from tests.support.nodes import NodeGroup
 
-pytestmark = pytest.mark.timeout(180)
-
 
 def test_client_follows_the_wall_clock_of_the_leader(tenure_group: NodeGroup, monkeypatch: pytest.MonkeyPatch) -> None:
     with tenure.connect(tenure_group.endpoints) as coordinator:

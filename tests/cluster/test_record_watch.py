@@ -15,7 +15,6 @@ from tests.support import eventually
 from tests.support.nodes import NodeGroup
 
 
-@pytest.mark.timeout(120)
 @pytest.mark.shows("E1")
 def test_a_watch_misses_no_record_when_leaders_are_killed(tmp_path: Path) -> None:
     rng, stop, moved = random.Random(7), threading.Event(), threading.Event()

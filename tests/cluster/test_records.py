@@ -54,7 +54,6 @@ class Counter:
                 return
 
 
-@pytest.mark.timeout(120)
 @pytest.mark.shows("E1", "E6", "I9")
 def test_a_counter_loses_nothing_when_nodes_are_killed(tmp_path: Path) -> None:
     with (

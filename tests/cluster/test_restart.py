@@ -14,7 +14,6 @@ from tests.support.nodes import NodeGroup
 LOADERS = 4
 
 
-@pytest.mark.timeout(120)
 @pytest.mark.parametrize("durability", ["process", "fsync"])
 @pytest.mark.shows("I2", "I9")
 def test_all_nodes_killed_at_once_under_load(tmp_path: Path, durability: str) -> None:

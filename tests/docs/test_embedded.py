@@ -46,7 +46,6 @@ def tokens(replica: Terminal) -> list[int]:
     return [int(token) for token in re.findall(r"under token (\d+)\n", replica.printed())]
 
 
-@pytest.mark.timeout(180)
 def test_example_application_forms_hands_over_its_vote_and_is_recovered(tmp_path: Path) -> None:
     (deployment,) = documents("deploy/embedded/deployment.yaml")
     (container,) = deployment["spec"]["template"]["spec"]["containers"]

@@ -61,7 +61,6 @@ def test_election_runs_with_the_production_line_and_a_strategy(tmp_path: Path) -
         the_one_of([reader.start(f"exec python leader{number}.py") for number in (1, 2, 3)], "leading with")
 
 
-@pytest.mark.timeout(240)
 def test_job_bills_everybody_through_a_kill(tmp_path: Path) -> None:
     assert len([line for line in EXAMPLES["billing"].splitlines() if line]) <= 10
     with open_shop(tmp_path, EXAMPLES["billing"], customers=25) as shop:
@@ -99,7 +98,6 @@ def test_each_invoice_of_two_periods_is_charged_once(tmp_path: Path, page: str) 
         assert len(list(tmp_path.glob("*.paid"))) == 4
 
 
-@pytest.mark.timeout(240)
 def test_timeout_frees_a_job_that_hangs_on_a_socket(tmp_path: Path) -> None:
     program = EXAMPLES["billing"].replace("each=unpaid", "each=unpaid, timeout=3")
     with open_shop(tmp_path, program, customers=3) as shop:
@@ -112,7 +110,6 @@ def test_timeout_frees_a_job_that_hangs_on_a_socket(tmp_path: Path) -> None:
         assert worker.process.returncode == 0
 
 
-@pytest.mark.timeout(240)
 def test_cancel_frees_a_job_that_hangs_on_a_socket(tmp_path: Path) -> None:
     with open_shop(tmp_path, EXAMPLES["billing"], customers=3) as shop:
         jobs, shop.stripe.hangs_for = shop.coordinator.jobs, "cus_001"

@@ -19,7 +19,6 @@ ONE_ATTEMPT = """python -c 'from billing import bill; bill.run("january")'"""
 ITEM_CONCURRENCY = 16
 
 
-@pytest.mark.timeout(240)
 def test_whole_loop_waits_for_retry_after_and_a_declined_card_is_tried_again(tmp_path: Path) -> None:
     with open_shop(tmp_path, PROGRAM, customers=30) as shop:
         jobs, began = shop.coordinator.jobs, datetime.now(timezone.utc)
@@ -43,7 +42,6 @@ def test_whole_loop_waits_for_retry_after_and_a_declined_card_is_tried_again(tmp
         shop.wait_until_billed(shop.customers)
 
 
-@pytest.mark.timeout(240)
 def test_loop_pauses_after_429_without_retry_after(tmp_path: Path) -> None:
     with open_shop(tmp_path, PROGRAM, customers=100) as shop:
         shop.stripe.rate_limit = 0

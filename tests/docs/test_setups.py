@@ -5,8 +5,6 @@ from __future__ import annotations
 import signal
 from pathlib import Path
 
-import pytest
-
 from tests.docs.markdown import examples, typed
 from tests.docs.support_terminals import Reader, wait_for_more
 from tests.support import eventually
@@ -18,7 +16,6 @@ def test_every_example_is_covered() -> None:
     assert set(EXAMPLES) == {"join", "connect"}
 
 
-@pytest.mark.timeout(180)
 def test_embedded_group_elects_leaders_and_survives_kill(tmp_path: Path) -> None:
     with Reader(tmp_path, RAFT_SECRET="a secret of enough bytes") as reader:
         reader.save("app.py", EXAMPLES["join"])

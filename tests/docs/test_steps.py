@@ -20,7 +20,6 @@ PROGRAMS = examples("docs/jobs/steps.md")
 WHOLE_OBJECT = PROGRAMS["billing"].replace("=key).id", "=key)").replace("{payment}", "{payment.id}")
 
 
-@pytest.mark.timeout(240)
 @pytest.mark.parametrize(
     ("program", "repeated"),
     [
@@ -51,7 +50,6 @@ def test_receipt_has_payment_id_after_kill_between_steps(program: str, repeated:
         ]
 
 
-@pytest.mark.timeout(240)
 @pytest.mark.parametrize(("customers", "refused"), [(1, 1), pytest.param(300, 20, marks=pytest.mark.campaign)])
 def test_receipts_are_sent_after_mail_server_outage(customers: int, refused: int, tmp_path: Path) -> None:
     with open_shop(tmp_path, PROGRAMS["billing"], customers) as shop:

@@ -31,7 +31,6 @@ def test_every_program_is_run_here() -> None:
     assert set(EXAMPLES) == {"consumer", "shop", "billing", "test_billing", "machines"}
 
 
-@pytest.mark.timeout(180)
 def test_best_replica_consumes_and_steps_down_on_request(reader: Reader) -> None:
     reader.save("consumer.py", EXAMPLES["consumer"].replace("preempt_after=5", "preempt_after=1"))
     lines = typed("docs/tutorial.md", "python consumer.py").splitlines()

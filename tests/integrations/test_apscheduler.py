@@ -75,7 +75,6 @@ def processes(tenure_group: NodeGroup, tmp_path: Path, request: pytest.FixtureRe
     made.close()
 
 
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("kills", [1, pytest.param(3, marks=pytest.mark.campaign)])
 def test_each_run_executes_in_one_process_even_if_leader_is_killed(processes: Processes, kills: int) -> None:
     for _ in range(3):

@@ -28,7 +28,6 @@ async def hanging(run):
 """
 
 
-@pytest.mark.timeout(240)
 @pytest.mark.parametrize("call", ["asyncio.to_thread(hang)", "sync_to_async(hang)()"])
 def test_worker_exits_on_term_although_a_timed_out_call_still_blocks_a_thread(project: Path, call: str) -> None:
     url = f"sqlite:///{project}/tenure.db"

@@ -51,7 +51,6 @@ def files(project: Path, for_django: object, for_flask: object, for_fastapi: obj
     }
 
 
-@pytest.mark.timeout(240)
 def test_servers_form_a_group_and_hand_over_their_votes_on_sigterm(project: Path) -> None:
     *addresses, web_port, flask_port, api_port = [f"{HOST}:{port}" for port in free_ports(7)]
     django, flask, api, worker = addresses

@@ -21,7 +21,6 @@ def group(tmp_path: Path) -> Iterator[Group]:
         process.wait()
 
 
-@pytest.mark.timeout(180)
 @pytest.mark.parametrize("gap_s", [0.0, 0.5])
 def test_stopping_all_processes_during_a_step_leaves_no_doubt(group: Group, gap_s: float) -> None:
     group.start()

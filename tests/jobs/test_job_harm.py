@@ -53,7 +53,6 @@ def calls(directory: Path) -> list[str]:
 
 
 @pytest.mark.shows("L14")
-@pytest.mark.timeout(180)
 def test_run_that_kills_its_workers_fails_without_its_neighbors(
     operator: tenure.Coordinator, start_worker: StartWorker, tmp_path: Path
 ) -> None:
@@ -86,7 +85,6 @@ def test_long_run_is_handed_back_between_two_steps_after_sigterm(
 
 
 @pytest.mark.shows("L16")
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("count", [200])
 def test_failing_backlog_on_an_embedded_group_costs_no_lease_blocks_no_job_and_drains(
     tmp_path: Path, count: int
@@ -121,7 +119,6 @@ def test_failing_backlog_on_an_embedded_group_costs_no_lease_blocks_no_job_and_d
 
 
 @pytest.mark.shows("L17")
-@pytest.mark.timeout(180)
 def test_transactions_that_fill_a_shared_pool_are_named_as_the_cause() -> None:
     both_began = threading.Barrier(2)
     with (

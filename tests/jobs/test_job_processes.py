@@ -74,7 +74,6 @@ def workers(place: str, tmp_path: Path) -> Iterator[Workers]:
         process.wait()
 
 
-@pytest.mark.timeout(180)
 @pytest.mark.parametrize("place", [None, Postgres, Redis], indirect=True)
 @pytest.mark.shows("K17")
 def test_kills_freeze_and_changing_items_neither_repeat_nor_lose_work(

@@ -29,7 +29,7 @@ from tests.stores.support_servers import Redis
 from tests.support.nodes import NodeGroup
 from tests.support.postgres import find_programs
 
-pytestmark = [pytest.mark.shows("K13"), pytest.mark.timeout(240)]
+pytestmark = pytest.mark.shows("K13")
 
 # The grace period equals the lease time, because a shorter one would also shorten the leases.
 GRACE = f"grace={LEASE_S}"

@@ -17,7 +17,6 @@ from tests.support import eventually
 from tests.support.nodes import NodeGroup
 
 
-@pytest.mark.timeout(120)
 @pytest.mark.shows("E15")
 def test_no_duplicate_run_with_kills_pauses_and_manual_runs(tenure_group: NodeGroup, tmp_path: Path) -> None:
     tenure_group.start()

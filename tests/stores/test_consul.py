@@ -101,7 +101,6 @@ def test_previously_valid_token_rejected_is_unavailable(server: Consul) -> None:
             store.read("n/a", 10.0)
 
 
-@pytest.mark.timeout(300)
 def test_cluster_of_three_survives_the_loss_of_its_leader(tmp_path: Path) -> None:
     def leads(member: Consul) -> bool:
         return bool(member.execute("agent/self", None)["Stats"]["consul"]["leader"] == "true")

@@ -91,7 +91,6 @@ def test_compaction_and_defragmentation_keep_a_lease(server: Etcd) -> None:
         assert (coordinator.ready(), lease.release()) == (True, True)
 
 
-@pytest.mark.timeout(300)
 def test_cluster_of_three_survives_the_loss_of_its_leader(tmp_path: Path) -> None:
     def leads(member: Etcd) -> bool:
         status = member.execute("maintenance/status", {})

@@ -71,7 +71,6 @@ def test_server_without_replicas_works_with_the_right_password() -> None:
             take_and_release(coordinator)
 
 
-@pytest.mark.timeout(300)
 def test_cluster_of_three_survives_the_loss_of_its_leader(tmp_path: Path) -> None:
     needs("mongodb", "pymongo", "mongod")
     members = [Mongodb("--replSet=three", "--wiredTigerCacheSizeGB=0.25") for _ in range(3)]

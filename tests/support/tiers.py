@@ -28,11 +28,6 @@ def tier_of(item: pytest.Item) -> str:
     return "full"
 
 
-def pytest_itemcollected(item: pytest.Item) -> None:
-    if item.nodeid.startswith("tests/simulation/"):
-        item.add_marker(pytest.mark.simulation)
-
-
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     tiers = config.getoption("--tier") or ("quick", "full")
     scenario = config.getoption("--shows")

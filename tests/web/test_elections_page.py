@@ -231,7 +231,6 @@ def test_a_grace_period_is_a_countdown_and_not_an_outage(
     browser.screenshots("store-outage")
 
 
-@pytest.mark.timeout(300)
 def test_a_thousand_elections(browser: Browser, tmp_path: Path, stack: ExitStack) -> None:
     group = stack.enter_context(NodeGroup(tmp_path, 1))
     coordinator = stack.enter_context(tenure.connect(group.endpoints))

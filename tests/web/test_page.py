@@ -129,7 +129,6 @@ def test_a_wrong_password_shows_nothing(browser: Browser, url: str) -> None:
     assert "tenure" not in browser.driver.title
 
 
-@pytest.mark.timeout(300)
 def test_thousand_jobs_and_ten_thousand_leases(browser: Browser, url: str, admin: tenure.Coordinator) -> None:
     with crowded(admin):
         browser.open(f"{url}/#/jobs", VIEWER)

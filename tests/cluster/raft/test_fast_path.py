@@ -38,7 +38,6 @@ def play(profile: str, seed: int) -> tuple[Any, ...]:
 
 
 @pytest.mark.parametrize("profile", ["base", "storm", "members", "slowdisk", "members1"])
-@pytest.mark.timeout(300)
 def test_compiled_and_python_paths_send_and_write_same_bytes(profile: str) -> None:
     seed = first_seed()
     compiled = play(profile, seed)

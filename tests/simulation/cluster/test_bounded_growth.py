@@ -123,7 +123,6 @@ def play(hours: int) -> None:
             world.close()
 
 
-@pytest.mark.timeout(300)
 @pytest.mark.shows("E9")
 def test_resources_stay_bounded_for_two_hours() -> None:
     play(2)

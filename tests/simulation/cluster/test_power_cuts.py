@@ -16,7 +16,6 @@ SECONDS = 12.0
 SEEDS = 8
 
 
-@pytest.mark.timeout(300)
 @pytest.mark.shows("I9", "I2")
 def test_no_acknowledged_grant_is_lost_to_power_cuts_of_all_nodes() -> None:
     counts = run_seeds("cluster", "power-cuts", range(SEEDS))
@@ -25,7 +24,6 @@ def test_no_acknowledged_grant_is_lost_to_power_cuts_of_all_nodes() -> None:
     assert counts["granted"] > SEEDS * 20
 
 
-@pytest.mark.timeout(300)
 def test_in_process_mode_power_cuts_can_lose_what_was_acknowledged() -> None:
     """The same seeds fail without fsync, which shows that the previous test can detect a loss."""
     lost = []

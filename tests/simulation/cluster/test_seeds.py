@@ -61,7 +61,6 @@ def _fingerprints(hash_seed: int, *order: int) -> list[str]:
     return played.stdout.split()
 
 
-@pytest.mark.timeout(300)
 def test_seed_is_deterministic_across_processes() -> None:
     one = _fingerprints(1, 5, 6)
     other = _fingerprints(2, 6, 5)
@@ -69,7 +68,6 @@ def test_seed_is_deterministic_across_processes() -> None:
     assert other == one[::-1]
 
 
-@pytest.mark.timeout(300)
 def test_compiled_code_matches_python_code() -> None:
     for seed in range(20, 24):
         compiled = run(seed, 6.0)

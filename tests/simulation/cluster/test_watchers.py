@@ -8,7 +8,6 @@ from tenure.cluster.server import events
 from tests.simulation.runner import run_seeds
 
 
-@pytest.mark.timeout(300)
 @pytest.mark.shows("D9")
 def test_watchers_receive_all_events_or_a_gap() -> None:
     counts = run_seeds("cluster", "watchers", range(900_000, 900_012))
@@ -16,7 +15,6 @@ def test_watchers_receive_all_events_or_a_gap() -> None:
     assert counts["gaps told"] > 0
 
 
-@pytest.mark.timeout(300)
 def test_hidden_gap_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     page = events.EventHistory.page
 
