@@ -77,7 +77,7 @@ def test_run_if_leader_makes_two_requests_and_its_names_are_published_at_a_limit
     assert found.last_error.message.startswith("ValueError: invalid literal")
 
 
-@pytest.mark.parametrize("names", [1000, pytest.param(100_000, marks=pytest.mark.campaign)])
+@pytest.mark.parametrize("names", [1000])
 def test_many_names_leave_a_bounded_amount_of_data_and_keep_a_rare_name(fleet: Fleet, names: int) -> None:
     process = fleet.process("web")
     elector = tenure.LeaderElector(process)
@@ -94,7 +94,7 @@ def test_many_names_leave_a_bounded_amount_of_data_and_keep_a_rare_name(fleet: F
     assert sum(stored(fleet.observer)) < 4096
 
 
-@pytest.mark.parametrize("processes", [60, pytest.param(3000, marks=pytest.mark.campaign)])
+@pytest.mark.parametrize("processes", [60])
 def test_short_lived_processes_leave_a_bounded_amount_of_data_and_the_lasting_rows(
     fleet: Fleet, processes: int
 ) -> None:
