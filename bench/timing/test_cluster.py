@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import tenure
-from tenure.cluster.embedded import ELECTIONS
+from tenure.cluster.config import ELECTIONS
 from tenure.core.runtime.env import boot_clock
 from tests.cli import test_guard, test_lock
 from tests.cli.test_lock import locks

@@ -10,12 +10,12 @@ import asyncio
 from collections.abc import Sequence
 from typing import Any, Final
 
+from tenure.cluster.client.census import Census, NodeStatus, explore
 from tenure.cluster.client.link.connector import Connector
 from tenure.cluster.client.link.direct import ask_nodes
 from tenure.cluster.client.link.dispatcher import Dispatcher
 from tenure.cluster.client.link.request import Request
 from tenure.cluster.client.rows import is_responsive, records_share
-from tenure.cluster.group.census import Census, NodeStatus, explore
 from tenure.cluster.group.messages import report_of, voting_members
 from tenure.cluster.platform.ports import Env
 from tenure.core.errors import CoordinationError, closing_error

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from tenure.cluster.backup import ID_BYTES, Backup, encode
 from tenure.cluster.platform.ports import Content, Env
 from tenure.cluster.protocol.codes import VOTING_ROLES, Status
 from tenure.cluster.protocol.limits import BACKUP_PIECE_BYTES
+from tenure.cluster.recovery.backup import ID_BYTES, Backup, encode
 from tenure.cluster.server import replies
 from tenure.core.runtime import logs
 from tenure.core.runtime.env import Timer

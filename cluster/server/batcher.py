@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import struct
 from collections import deque
 from collections.abc import Callable
 from typing import Final
@@ -11,7 +10,6 @@ from tenure.cluster._wire import Batch, BatcherFields, RequestQueue
 from tenure.cluster.platform.ports import Env, ReplicatedLog
 from tenure.cluster.protocol.limits import BATCH_MAX_BYTES, BATCH_MAX_OPS, FIRST_FORMAT_LEVEL, REQUESTS_QUEUED_MAX
 
-_HEADER = struct.Struct("<BBHIQq")
 # The time budget per event loop iteration for work that is split into slices.
 SLICE_S: Final = 0.004
 # If a batch takes longer than this to apply, the following batches are limited to SMALL_BATCH_OPS.
@@ -19,19 +17,6 @@ SLOW_BATCH_S: Final = 0.03
 SMALL_BATCH_OPS: Final = BATCH_MAX_OPS // 20
 
 Answered = Callable[[bytes], None]
-
-
-def batch_of(operation: bytes, epoch: int, stamp_ms: int) -> bytes:
-    """Encode a batch with a single operation at the first format level, which every version can read."""
-    return _HEADER.pack(FIRST_FORMAT_LEVEL, 0, 0, 1, epoch, stamp_ms) + operation
-
-
-def header_of(batch: bytes) -> tuple[int, int, int]:
-    """Return a batch's format level, epoch and timestamp, or (0, 0, 0) if it is too short to have a header."""
-    if len(batch) < _HEADER.size:
-        return 0, 0, 0
-    fields = _HEADER.unpack_from(batch)
-    return fields[0], fields[4], fields[5]
 
 
 class Batcher(BatcherFields):

@@ -5,20 +5,21 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from tenure.cluster import restores
 from tenure.cluster._table import TableLoader
 from tenure.cluster._wire import FastBatches, ServerFields
 from tenure.cluster.platform import wall_clock
 from tenure.cluster.platform.compiled import Reference
 from tenure.cluster.platform.ports import Connection, Content, Env, Hello, ReplicatedLog, Welcome
+from tenure.cluster.protocol.batches import batch_of, header_of
 from tenure.cluster.protocol.codec import pack, unpack
 from tenure.cluster.protocol.codes import Event, Op, Push, Status
 from tenure.cluster.protocol.limits import FORMAT_LEVEL
 from tenure.cluster.protocol.operations import ID_BYTES
+from tenure.cluster.recovery import restores
 from tenure.cluster.server import events as event_limits
 from tenure.cluster.server import replies
 from tenure.cluster.server.backups import Backups
-from tenure.cluster.server.batcher import SLOW_BATCH_S, Batcher, batch_of, header_of
+from tenure.cluster.server.batcher import SLOW_BATCH_S, Batcher
 from tenure.cluster.server.cluster_time import ClusterClock
 from tenure.cluster.server.connections import ClientConnection, ClientConnections
 from tenure.cluster.server.context import TICK, ServerContext

@@ -109,7 +109,7 @@ def connect(
             )
         return Coordinator(None, stores.opener(lookup.find(target, namespace), arguments.timeout_s(timeout), wait))
     if not is_raft_target(target):
-        from tenure.cluster.embedded import open_local
+        from tenure.cluster.local import open_local
 
         # Every local coordinator is already isolated from all others, so the namespace is ignored.
         return Coordinator(open_local(None))

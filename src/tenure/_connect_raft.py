@@ -10,15 +10,15 @@ from typing import Any
 from tenure._connect import awaitable
 from tenure._coordinator import AsyncCoordinator, Coordinator
 from tenure.cluster.client.backend import RaftBackend
-from tenure.cluster.drain import DRAIN_TIMEOUT_S
-from tenure.cluster.embedded import ELECTIONS, READY_TIMEOUT_S, node_config, open_local
+from tenure.cluster.config import ELECTIONS, READY_TIMEOUT_S, REPLACE_AFTER_S, node_config
+from tenure.cluster.local import open_local
 from tenure.cluster.net.discovery import Discover
 from tenure.cluster.net.secrets import Secret
 from tenure.cluster.net.secrets import Secrets as Secrets
 from tenure.cluster.net.secrets import read_secrets as read_secrets
 from tenure.cluster.net.tls import Tls as Tls
-from tenure.cluster.node import REPLACE_AFTER_S
-from tenure.cluster.shared_node import open_shared
+from tenure.cluster.replica.drain import DRAIN_TIMEOUT_S
+from tenure.cluster.replica.shared_node import open_shared
 from tenure.cluster.storage import Durability
 from tenure.core.arguments import Seconds, limit_s
 from tenure.core.errors import UsageError

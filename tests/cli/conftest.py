@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tenure.cluster.backup import encode
 from tenure.cluster.platform.env import RealEnv
+from tenure.cluster.recovery.backup import encode
 from tests.cli.support_backup import backup
 
 

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from tenure.cluster._table import LeaseTable
-from tenure.cluster.backup import Backup
+from tenure.cluster.protocol.batches import batch_of
 from tenure.cluster.protocol.codec import pack
-from tenure.cluster.server.batcher import batch_of
+from tenure.cluster.recovery.backup import Backup
 
 MEMBERS = ("127.0.0.1:7101", "127.0.0.1:7102", "127.0.0.1:7103")
 GROUP = ("--listen", MEMBERS[0], "--peers", ",".join(MEMBERS))

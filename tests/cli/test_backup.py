@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from tenure.cli.main import run
-from tenure.cluster.backup import decode, encode, new_group_state
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.files import RealDisk
+from tenure.cluster.recovery.backup import decode, encode, new_group_state
 from tenure.cluster.storage import open_storage
 from tenure.core.limits import LEASE_MAX_MS
 from tests.cli.support_backup import GROUP, MEMBERS, backup, state_with_a_lease

@@ -19,15 +19,15 @@ import pytest
 import tenure
 import tenure.cluster
 from tenure.cli.main import run
-from tenure.cluster import recovery
 from tenure.cluster._table import LeaseTable
-from tenure.cluster.backup import NewGroupState
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.files import BEFORE_RECOVERY_SUFFIX, RealDisk, check_renamable, refuse_interrupted_recovery
 from tenure.cluster.platform.ports import Env
+from tenure.cluster.protocol.batches import batch_of
 from tenure.cluster.protocol.codec import pack
 from tenure.cluster.raft.formats import encode_member_list, encode_snapshot
-from tenure.cluster.server.batcher import batch_of
+from tenure.cluster.recovery import directories
+from tenure.cluster.recovery.backup import NewGroupState
 from tenure.cluster.storage import open_storage
 from tenure.cluster.storage.snapshots import slices
 from tenure.core.errors import CoordinationError, UsageError
@@ -158,14 +158,14 @@ def test_node_cannot_start_during_recover(tmp_path: Path, env: RealEnv, monkeypa
     """Anything that such a node wrote would be missing from the recovered directory."""
     directory = tmp_path / "data"
     write_survivor(env, directory)
-    begin = recovery.write_directory
+    begin = directories.write_directory
 
     def begin_slowly(env: Env, path: str, beginning: NewGroupState) -> None:
         begin(env, path, beginning)
         with pytest.raises(UsageError, match="in use by another node"):
             open_storage(env, str(directory), "process")
 
-    monkeypatch.setattr(recovery, "write_directory", begin_slowly)
+    monkeypatch.setattr(directories, "write_directory", begin_slowly)
     assert recover(directory) == 0
     assert sorted(os.listdir(tmp_path)) == ["data", "data.before-recover"]
     assert snapshot_of(env, directory) == 4

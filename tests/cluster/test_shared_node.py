@@ -21,10 +21,10 @@ import pytest
 
 import tenure
 import tenure.types
-from tenure.cluster import replica_files, shared_node
-from tenure.cluster.node import NodeConfig
+from tenure.cluster.config import NodeConfig
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.files import LockedFile
+from tenure.cluster.replica import replica_files, shared_node
 from tenure.core.runtime.env import boot_clock
 from tenure.core.runtime.io_thread import IoThread
 from tests.cluster.program_shared_node import join_shared, node_pid

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure.cluster import shared_node
 from tenure.cluster.raft.membership import Membership
+from tenure.cluster.replica import shared_node
 from tenure.cluster.storage.meta import Meta
 from tests.cluster.group.support import WITHIN_S, Fleet
 from tests.support import eventually

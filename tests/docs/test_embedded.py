@@ -112,7 +112,7 @@ def test_consumer_runs_on_the_preferred_replica_and_finishes_its_batch_on_sigter
 def test_documented_waiting_reasons_exist() -> None:
     texts = [
         node.value
-        for name in files("cluster/group", "cluster/net")
+        for name in files("cluster/group", "cluster/replica", "cluster/net")
         for node in nodes(name)
         if isinstance(node, ast.Constant) and isinstance(node.value, str)
     ]

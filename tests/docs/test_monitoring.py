@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import tenure
-from tenure.cluster import metrics
+from tenure.cluster.replica import metrics
 from tenure.core.holder_metrics import NAME_GAUGES
 from tests.cli.support_cli import environ
 from tests.cluster.support_metrics import scrape

@@ -7,10 +7,10 @@ import random
 import sys
 
 from tenure.cluster._table import LeaseTable
+from tenure.cluster.protocol.batches import batch_of
 from tenure.cluster.protocol.codec import pack
 from tenure.cluster.protocol.codes import Op
 from tenure.cluster.protocol.limits import FORMAT_LEVEL
-from tenure.cluster.server.batcher import batch_of
 from tests.ext.table.random_scripts import BatchGenerator
 from tests.formats.samples import make, stored_path
 

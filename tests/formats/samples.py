@@ -10,11 +10,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from tenure.cluster import backup
 from tenure.cluster._table import LeaseTable
 from tenure.cluster.client.election.candidates import encoded
-from tenure.cluster.embedded import LocalNode
 from tenure.cluster.group.messages import GroupView, Offer, Report
+from tenure.cluster.local import LocalNode
 from tenure.cluster.net.handshake import AcceptorHandshake, DialerHandshake
 from tenure.cluster.net.secrets import Secrets
 from tenure.cluster.platform.env import RealEnv
@@ -24,6 +23,7 @@ from tenure.cluster.protocol.codec import pack
 from tenure.cluster.protocol.codes import Op
 from tenure.cluster.protocol.operations import ARGUMENTS, FIELDS
 from tenure.cluster.raft import formats, messages
+from tenure.cluster.recovery import backup
 from tenure.cluster.storage import journal_format, open_storage
 from tenure.core import arguments
 from tenure.core import limits as argument_limits

@@ -14,9 +14,8 @@ import pytest
 
 import tenure
 import tenure.types
-from tenure.cluster import delay, node
 from tenure.cluster.client import operations
-from tenure.cluster.group import tracker
+from tenure.cluster.replica import delay, node, tracker
 from tenure.core.values import moment
 from tenure.health import backend
 from tests.cli.test_any_address import run

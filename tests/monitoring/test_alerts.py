@@ -22,7 +22,7 @@ import pytest
 
 import tenure
 import tenure.observe
-from tenure.cluster import metrics
+from tenure.cluster.replica import metrics
 from tenure.core.holder_metrics import NAME_GAUGES
 from tenure.health.backend import BACKEND_KINDS
 from tenure.jobs.health import PROBLEM_KINDS

@@ -75,6 +75,24 @@ def test_imports_follow_the_layers() -> None:
     assert not upward, upward
 
 
+def test_imports_within_the_raft_backend_go_downward() -> None:
+    order = [
+        "protocol", "platform", "net", "storage", "raft", "group", "client", "recovery", "server", "config", "local",
+        "replica",
+    ]  # fmt: skip
+
+    def height(module: str) -> int:
+        return next((at for at, name in enumerate(order) if f"{module}.".startswith(f"tenure.cluster.{name}.")), -1)
+
+    upward = [
+        f"{importer} imports {module}"
+        for importer, modules in import_graph(files("cluster")).items()
+        for module in modules
+        if 0 <= height(importer) < height(module)
+    ]
+    assert not upward, upward
+
+
 def test_web_and_integrations_do_not_import_cli() -> None:
     """The only exception is the lazy import with which ``manage.py tenure`` and ``flask tenure`` run a command."""
     found = [

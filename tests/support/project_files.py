@@ -85,7 +85,7 @@ def imports(name: str) -> tuple[Import, ...]:
 
 
 def module_of(name: str) -> str:
-    """Return the module name for the path of a source file, such as ``tenure.cluster.node``."""
+    """Return the module name for the path of a source file, such as ``tenure.cluster.replica.node``."""
     path = name.rpartition(".")[0].removesuffix("/__init__").removeprefix("src/")
     return ("tenure." if name.startswith("cluster") else "") + path.replace("/", ".")
 

@@ -11,7 +11,7 @@ from weakref import WeakSet
 from tenure._coordinator import Coordinator
 from tenure.cluster.client.backend import RaftBackend
 from tenure.cluster.client.lease_requests import AbandonRequest
-from tenure.cluster.embedded import LocalConnector, LocalNode
+from tenure.cluster.local import LocalConnector, LocalNode
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Connection, Env, Hello, Welcome
 from tenure.core import arguments

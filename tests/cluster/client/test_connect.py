@@ -15,7 +15,7 @@ import pytest
 from tenure import connect
 from tenure._connect import connect_async
 from tenure._coordinator import Coordinator
-from tenure.cluster.embedded import LocalNode
+from tenure.cluster.local import LocalNode
 from tenure.cluster.net import NodeNetwork
 from tenure.cluster.net.secrets import Secret, Secrets
 from tenure.cluster.platform.env import RealEnv

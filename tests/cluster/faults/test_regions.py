@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import tenure
-from tenure.cluster.embedded import ELECTIONS
+from tenure.cluster.config import ELECTIONS
 from tenure.core.runtime.env import boot_clock
 from tests.cluster.faults.support_group import LinkedGroup
 

@@ -18,7 +18,7 @@ import pytest
 
 import tenure
 from bench.delay import delayed
-from tenure.cluster.embedded import ELECTIONS
+from tenure.cluster.config import ELECTIONS
 from tenure.core.runtime.env import boot_clock
 from tenure.stores import lookup
 from tenure.stores.connect import prepare

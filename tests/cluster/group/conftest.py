@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tenure.cluster.group import tracker
+from tenure.cluster.replica import tracker
 from tests.cluster.group.support import Fleet
 
 

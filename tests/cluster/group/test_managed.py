@@ -9,9 +9,9 @@ from concurrent import futures
 import pytest
 
 import tenure
-from tenure.cluster.group import tracker
 from tenure.cluster.group.messages import Offer
-from tenure.cluster.group.replica import Replica
+from tenure.cluster.replica import tracker
+from tenure.cluster.replica.replica import Replica
 from tests.cluster.group.support import WITHIN_S, Fleet
 from tests.support import eventually
 from tests.support.nodes import free_ports

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
+from tenure.cluster.config import NodeConfig
 from tenure.cluster.net import check_exposure
 from tenure.cluster.net.secrets import Secrets
-from tenure.cluster.node import NodeConfig
 from tenure.core.errors import UsageError
 from tenure.core.runtime.address import Address
 

@@ -8,9 +8,9 @@ import logging
 
 import pytest
 
-from tenure.cluster import recovery
-from tenure.cluster.backup import NewGroupState
 from tenure.cluster.protocol.codec import pack
+from tenure.cluster.recovery import directories
+from tenure.cluster.recovery.backup import NewGroupState
 from tenure.core.errors import UsageError
 from tests.simulation.raft.lab import LabEnv, World
 from tests.simulation.virtual.disk import SimDisk
@@ -29,7 +29,7 @@ def begin(w: World, name: str, *, cluster_id: bytes = ID, members: str = "ABC") 
 
 def restore(w: World, name: str, *, cluster_id: bytes = ID, members: str = "ABC") -> None:
     beginning = NewGroupState(cluster_id, pack([b"old"]), INDEX, TERM, tuple(members), 0)
-    recovery.write_directory(LabEnv(w, w[name].drive).port, "data", beginning)
+    directories.write_directory(LabEnv(w, w[name].drive).port, "data", beginning)
 
 
 def world(restored: str, blank: str = "") -> World:

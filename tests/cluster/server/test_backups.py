@@ -11,14 +11,14 @@ import pytest
 
 from tenure._connect_raft import raft_of
 from tenure._coordinator import Coordinator
-from tenure.cluster.backup import decode, describe, new_group_state
 from tenure.cluster.client.admin.backup_download import fetch_backup
 from tenure.cluster.client.backend import RaftBackend
-from tenure.cluster.embedded import LocalConnector, LocalNode
+from tenure.cluster.local import LocalConnector, LocalNode
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.protocol.codec import unpack
 from tenure.cluster.protocol.codes import Status
 from tenure.cluster.protocol.limits import BACKUP_PIECE_BYTES
+from tenure.cluster.recovery.backup import decode, describe, new_group_state
 from tenure.cluster.server import backups as backups_module
 from tenure.cluster.server.backups import Backups
 from tenure.core.errors import Unavailable, UsageError

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tenure.cluster.embedded import LocalNode
+from tenure.cluster.local import LocalNode
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.protocol.limits import CANDIDATE_INFO_MAX_BYTES, CANDIDATE_REPLIES_UNSENT_MAX_BYTES
 from tests.cluster.server.test_hostile_requests import U64_MAX, RawClient, acquire

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from tenure.cluster.embedded import LocalLog
+from tenure.cluster.local import LocalLog
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.server.server import Server
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tenure.cluster.embedded import LocalNode
+from tenure.cluster.local import LocalNode
 from tenure.cluster.protocol.codes import Op, Status
 from tests.cluster.server.test_retries import NAME, Client, acquisition, hold_back, run_on_node, turns
 

@@ -6,9 +6,9 @@ from typing import Any, cast
 
 import pytest
 
+from tenure.cluster.protocol.batches import batch_of
 from tenure.cluster.protocol.codec import pack
 from tenure.cluster.protocol.codes import Op
-from tenure.cluster.server.batcher import batch_of
 from tenure.cluster.server.server import Server
 from tests.cluster.server.test_format_levels import Group, formed_group, table
 from tests.simulation.cluster.mutants.leases import epoch_entry_is_a_base

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from tenure.cluster._table import LeaseTable
-from tenure.cluster.embedded import LocalNode
+from tenure.cluster.local import LocalNode
 from tenure.cluster.protocol.codec import pack, unpack
 from tenure.cluster.protocol.codes import Event, Op, Status
 from tenure.cluster.protocol.limits import EVENTS_KEPT_MAX_BYTES, EVENTS_PAGE_MAX, WATCHERS_MAX

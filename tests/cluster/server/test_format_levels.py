@@ -8,13 +8,13 @@ from typing import Any, cast
 import pytest
 
 from tenure.cluster.platform.ports import Env
+from tenure.cluster.protocol.batches import batch_of
 from tenure.cluster.protocol.codec import pack
 from tenure.cluster.protocol.codes import Op
 from tenure.cluster.protocol.limits import FORMAT_LEVEL
 from tenure.cluster.raft import node as raft_node
 from tenure.cluster.raft.formats import encode_snapshot
 from tenure.cluster.server import format_level
-from tenure.cluster.server.batcher import batch_of
 from tenure.cluster.server.server import Server
 from tenure.core.errors import CoordinationError
 from tests.simulation.raft.lab import LabNode, World

@@ -9,7 +9,7 @@ import pytest
 
 import tenure
 from tenure.cluster.client.replies import refusal
-from tenure.cluster.embedded import LocalNode
+from tenure.cluster.local import LocalNode
 from tenure.cluster.platform.ports import ChangeOutcome, ReplicatedLog
 from tenure.cluster.protocol.codec import unpack
 from tenure.cluster.protocol.codes import Op, Status

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tenure.cluster.embedded import LocalNode
+from tenure.cluster.local import LocalNode
 from tenure.cluster.platform.ports import Connection, Hello
 from tenure.cluster.protocol.codec import frame, pack, unpack
 from tenure.cluster.protocol.codes import Op, Status

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from tenure.cluster.client.backend import RaftBackend
-from tenure.cluster.embedded import LocalConnector, LocalNode
+from tenure.cluster.local import LocalConnector, LocalNode
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.protocol.limits import POSITION_BYTES, RECORDS_MAX_BYTES, RECORDS_PAGE_MAX_BYTES
 from tenure.cluster.server.waiting_lists import ANSWER_S

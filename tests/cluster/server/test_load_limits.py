@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from tenure.cluster.embedded import LocalNode
+from tenure.cluster.local import LocalNode
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.protocol.limits import BATCH_MAX_OPS
 from tenure.cluster.server.wait_queues import QueuedAcquire

@@ -10,7 +10,7 @@ import pytest
 import tenure
 import tenure.strategic
 from tenure._connect_raft import raft_of
-from tenure.cluster.embedded import LocalNode
+from tenure.cluster.local import LocalNode
 from tenure.cluster.protocol.codec import pack
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.protocol.limits import CLIENT_KEY_BYTES

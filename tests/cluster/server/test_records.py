@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tenure.cluster.embedded import LocalNode
+from tenure.cluster.local import LocalNode
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.protocol.limits import (
     BATCH_MAX_BYTES,

@@ -9,7 +9,7 @@ import pytest
 
 from tenure._coordinator import Coordinator
 from tenure.cluster.client.backend import RaftBackend
-from tenure.cluster.embedded import LocalConnector, LocalNode
+from tenure.cluster.local import LocalConnector, LocalNode
 from tenure.cluster.platform.env import RealEnv
 from tests.cluster.client.fake_cluster import pause
 from tests.simulation.virtual.loop import VirtualLoop

@@ -9,12 +9,13 @@ from typing import Any, cast
 
 import pytest
 
-from tenure.cluster.embedded import LocalNode
-from tenure.cluster.node import Node, NodeConfig
+from tenure.cluster.config import NodeConfig
+from tenure.cluster.local import LocalNode
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Env, Hello
 from tenure.cluster.protocol.codes import Status
 from tenure.cluster.protocol.limits import WALL_MAX_MS
+from tenure.cluster.replica.node import Node
 from tenure.core.errors import CoordinationError
 from tenure.core.runtime.address import Address
 from tests.cluster.server.test_format_levels import Bound

@@ -15,12 +15,13 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from tenure.cluster.protocol.batches import header_of
 from tenure.cluster.raft import node
 from tenure.cluster.raft.formats import is_member_list
 from tenure.cluster.raft.leader import Replication
 from tenure.cluster.raft.raft_log import RaftLog
 from tenure.cluster.server import server
-from tenure.cluster.server.batcher import Batcher, header_of
+from tenure.cluster.server.batcher import Batcher
 from tenure.cluster.server.connections import ClientConnection
 from tenure.cluster.storage.journal import Journal
 from tenure.cluster.storage.segments import SegmentLog

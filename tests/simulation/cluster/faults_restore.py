@@ -7,8 +7,8 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 from unittest.mock import patch
 
-from tenure.cluster import recovery
-from tenure.cluster.backup import Backup, new_group_state
+from tenure.cluster.recovery import directories
+from tenure.cluster.recovery.backup import Backup, new_group_state
 from tenure.cluster.storage import offline
 from tenure.core.errors import CoordinationError
 from tests.simulation.cluster.kinds import Count, Fault
@@ -67,7 +67,7 @@ def _replace(world: World, backup: Backup) -> None:
         node.host.disks.clear()
         node.config = replace(node.config, peers=tuple(addresses))
         with patch.object(offline, "SEGMENT_BYTES", world.settings.segment_bytes):
-            recovery.write_directory(node.host.env(), "data", beginning)
+            directories.write_directory(node.host.env(), "data", beginning)
     world.observer.new_group_state(beginning.state, beginning.index)
     world.history.restored()
 

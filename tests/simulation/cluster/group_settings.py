@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from functools import partial
 from unittest.mock import patch
 
-import tenure.cluster.node
+import tenure.cluster.config
 import tenure.cluster.raft
 from tenure.cluster.raft import leader, snapshots
 from tenure.cluster.server import batcher
@@ -68,7 +68,7 @@ def applied_settings(settings: GroupSettings) -> Iterator[None]:
     storage = partial(open_storage, segment_bytes=settings.segment_bytes)
     with ExitStack() as stack:
         stack.enter_context(patch.object(tenure.cluster.raft, "RaftConfig", config))
-        stack.enter_context(patch.object(tenure.cluster.node, "open_storage", storage))
+        stack.enter_context(patch.object(tenure.cluster.config, "open_storage", storage))
         stack.enter_context(patch.object(snapshots, "PIECE_BYTES", settings.piece_bytes))
         stack.enter_context(patch.object(leader, "APPEND_MAX_ENTRIES", settings.append_entries))
         stack.enter_context(patch.object(batcher, "BATCH_MAX_OPS", settings.batch_ops))

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from tenure.cluster.node import Node, NodeConfig
+from tenure.cluster.config import NodeConfig
 from tenure.cluster.protocol.codec import unpack
 from tenure.cluster.protocol.limits import WAITER_SILENCE_MAX_S
+from tenure.cluster.replica.node import Node
 from tenure.core.errors import CoordinationError
 from tests.simulation.cluster.cluster_time_check import Stamp
 from tests.simulation.violation import Violation

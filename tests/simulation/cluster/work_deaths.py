@@ -15,7 +15,7 @@ from tests.simulation.cluster.worker import Worker
 from tests.simulation.violation import Violation
 
 if TYPE_CHECKING:
-    from tenure.cluster.node import Node
+    from tenure.cluster.replica.node import Node
     from tests.simulation.cluster.node import SimNode
     from tests.simulation.cluster.world import World
 

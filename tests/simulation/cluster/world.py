@@ -7,7 +7,7 @@ import random
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
-from tenure.cluster.node import NodeConfig
+from tenure.cluster.config import NodeConfig
 from tenure.cluster.storage import Durability
 from tenure.core.errors import CoordinationError
 from tenure.core.runtime.address import Address

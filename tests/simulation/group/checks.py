@@ -7,9 +7,9 @@ from contextlib import contextmanager
 from math import inf
 from typing import TYPE_CHECKING, Any
 
-from tenure.cluster.group.replica import Replica
-from tenure.cluster.node import Node
 from tenure.cluster.raft.formats import MemberList
+from tenure.cluster.replica.node import Node
+from tenure.cluster.replica.replica import Replica
 from tests.simulation.violation import Violation
 
 if TYPE_CHECKING:

@@ -7,11 +7,11 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from tenure.cluster.drain import DRAIN_TIMEOUT_S, NodeDrain
-from tenure.cluster.group.replica import Processes, Replica
-from tenure.cluster.group.tracker import start_replica
-from tenure.cluster.group.wakeup import sleep
-from tenure.cluster.node import NodeConfig
+from tenure.cluster.config import NodeConfig
+from tenure.cluster.platform.wakeup import sleep
+from tenure.cluster.replica.drain import DRAIN_TIMEOUT_S, NodeDrain
+from tenure.cluster.replica.replica import Processes, Replica
+from tenure.cluster.replica.tracker import start_replica
 from tenure.cluster.storage import meta
 from tenure.cluster.storage.meta import PersistentState
 from tests.simulation.virtual.disk import Crash, SimDisk, _Mount

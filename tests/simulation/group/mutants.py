@@ -10,14 +10,15 @@ from math import inf
 from typing import Any
 from unittest import mock
 
-from tenure.cluster import drain
-from tenure.cluster.group import forming, manager, policy, recover, survivor, tracker
+from tenure.cluster.group import forming, policy
 from tenure.cluster.group.policy import PolicyInput, VoterChange
-from tenure.cluster.group.replica import Replica
-from tenure.cluster.group.tracker import Tracker
-from tenure.cluster.node import Node
 from tenure.cluster.raft.member_changes import MemberChanges
 from tenure.cluster.raft.members import JOINING
+from tenure.cluster.recovery import recover
+from tenure.cluster.replica import drain, manager, survivor, tracker
+from tenure.cluster.replica.node import Node
+from tenure.cluster.replica.replica import Replica
+from tenure.cluster.replica.tracker import Tracker
 from tenure.cluster.server.server import Server
 from tests.simulation.group.run import play
 from tests.simulation.mutant import LIVENESS, SAFETY, Mutant, Patch, patched, replaced

@@ -11,7 +11,8 @@ from collections.abc import Callable, Collection, Coroutine
 from dataclasses import replace
 from typing import Any
 
-from tenure.cluster.node import Node, NodeConfig
+from tenure.cluster.config import NodeConfig
+from tenure.cluster.replica.node import Node
 from tenure.core.runtime.address import Address
 from tests.simulation.group.checks import Checks
 from tests.simulation.group.clients import DISCOVER, Client

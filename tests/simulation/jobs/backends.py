@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from tenure.cluster.client.backend import RaftBackend
-from tenure.cluster.embedded import LocalConnector, LocalNode
+from tenure.cluster.local import LocalConnector, LocalNode
 from tenure.cluster.net import memory_pair
 from tenure.cluster.platform.ports import Connection, Hello, Welcome
 from tenure.core.backend import TIMEOUT_S, Backend

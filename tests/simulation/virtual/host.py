@@ -9,7 +9,7 @@ from collections.abc import Callable, Coroutine, Iterable
 from math import inf
 from typing import Any, TypeVar
 
-from tenure.cluster.node import ANY_HOSTS
+from tenure.cluster.config import ANY_HOSTS
 from tenure.cluster.platform.ports import Disk
 from tenure.core.runtime.address import Address
 from tests.simulation.virtual.disk import SimDisk

@@ -12,8 +12,8 @@ from tenure.core.errors import Unavailable
 
 if TYPE_CHECKING:
     from tenure._coordinator import Coordinator
+    from tenure.cluster.client.census import Census
     from tenure.cluster.client.link.connector import TcpConnector
-    from tenure.cluster.group.census import Census
     from tenure.cluster.platform.env import RealEnv
     from tenure.core.runtime.io_thread import IoThread
 
@@ -51,7 +51,7 @@ def census_of(
     args: argparse.Namespace, *, admin: bool = False, until_leader: bool = False, also: Sequence[str] = ()
 ) -> Census:
     """Ask the given nodes, and those that they know of. Raises the errors of ``tenure.connect``."""
-    from tenure.cluster.group.census import Census, explore, leads
+    from tenure.cluster.client.census import Census, explore, leads
 
     # This waits for a node that is still starting, and explains a failure as every other command does.
     open_coordinator(args, admin=admin).close()

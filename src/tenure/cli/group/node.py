@@ -13,7 +13,7 @@ from tenure.cli.output import BackgroundWriter
 from tenure.core.errors import UsageError
 
 if TYPE_CHECKING:
-    from tenure.cluster.node import NodeConfig
+    from tenure.cluster.config import NodeConfig
 
 DESCRIPTION = """
 Run one node of a Raft group. SIGTERM or SIGINT shuts the node down cleanly.
@@ -47,10 +47,9 @@ def declare(parser: Parser) -> None:
 
 def read_config(args: argparse.Namespace) -> NodeConfig:
     """Build the node's configuration from the options. Raises UsageError if the options conflict."""
-    from tenure.cluster.embedded import parse_cluster_id, parse_zone
+    from tenure.cluster.config import NodeConfig, parse_cluster_id, parse_zone
     from tenure.cluster.net.discovery import parse_discover
     from tenure.cluster.net.secrets import NO_SECRETS
-    from tenure.cluster.node import NodeConfig
     from tenure.cluster.protocol.limits import HEARTBEAT_S
 
     if args.ephemeral and args.data_dir:
@@ -98,7 +97,7 @@ def execute(args: argparse.Namespace) -> int:
 
 
 async def _serve(loop: asyncio.AbstractEventLoop, config: NodeConfig, drain_s: float) -> None:
-    from tenure.cluster.runner import run_node
+    from tenure.cluster.replica.runner import run_node
 
     stops: asyncio.Queue[None] = asyncio.Queue()
     for number in (signal.SIGTERM, signal.SIGINT):

@@ -22,8 +22,8 @@ from tenure.cluster.platform.files import (
 from tenure.core.errors import UsageError
 
 if TYPE_CHECKING:
-    from tenure.cluster.backup import NewGroupState
-    from tenure.cluster.recovery import Survivor
+    from tenure.cluster.recovery.backup import NewGroupState
+    from tenure.cluster.recovery.directories import Survivor
 
 DESCRIPTION = """
 Use this only if a majority of the voters is permanently lost. Never recover while they may still be
@@ -100,8 +100,8 @@ def execute(args: argparse.Namespace) -> int:
 
 
 def _recover_stopped_node(args: argparse.Namespace) -> int:
-    from tenure.cluster import recovery
-    from tenure.cluster.backup import new_group_state
+    from tenure.cluster.recovery import directories
+    from tenure.cluster.recovery.backup import new_group_state
     from tenure.cluster.storage.storage import open_disk
 
     me, members = members_of(args)
@@ -111,11 +111,11 @@ def _recover_stopped_node(args: argparse.Namespace) -> int:
         # Keep the directory locked throughout, so that no node can start and write to it.
         disk = open_disk(env, directory)
         try:
-            survivor = recovery.survey(env, disk, directory, me)
+            survivor = directories.survey(env, disk, directory, me)
             state = new_group_state(survivor.backup, members, round(args.longest_lease * 1000))
             if args.yes:
                 _save(args, survivor)
-                recovery.write_directory(env, directory + RECOVERED_SUFFIX, state)
+                directories.write_directory(env, directory + RECOVERED_SUFFIX, state)
                 replace(directory)
         finally:
             disk.close()
@@ -147,8 +147,8 @@ def _check(args: argparse.Namespace, directory: str, members: list[str]) -> None
 
 
 def _save(args: argparse.Namespace, survivor: Survivor) -> None:
-    from tenure.cluster.backup import encode
     from tenure.cluster.platform.files import write_file
+    from tenure.cluster.recovery.backup import encode
 
     if args.save:
         write_file(args.save, encode(survivor.backup))

@@ -11,11 +11,11 @@ from tenure.cli.output import duration, emit, emit_json, printable, table
 from tenure.core.errors import CoordinationError, UsageError
 
 if TYPE_CHECKING:
-    from tenure.cluster.group.recover import Recovery, Survivors
+    from tenure.cluster.recovery.recover import Recovery, Survivors
 
 
 def execute(args: argparse.Namespace) -> int:
-    from tenure.cluster.group.recover import Recovery
+    from tenure.cluster.recovery.recover import Recovery
 
     def say(label: str, text: str) -> None:
         if not args.json:

@@ -31,8 +31,8 @@ from tenure.cli.output import duration, emit, emit_json
 from tenure.core.errors import UsageError
 
 if TYPE_CHECKING:
-    from tenure.cluster.backup import Backup, NewGroupState
     from tenure.cluster.platform.env import RealEnv
+    from tenure.cluster.recovery.backup import Backup, NewGroupState
 
 # These options match those of ``tenure node``, so that users can copy them from that command line.
 GROUP: tuple[Option, ...] = (
@@ -121,7 +121,7 @@ def _declare_file(parser: Parser) -> None:
 
 def _read(path: str) -> tuple[Backup, int]:
     """Read and verify a backup, and return it with its file size. Raises UsageError or BackupDamaged."""
-    from tenure.cluster.backup import decode
+    from tenure.cluster.recovery.backup import decode
 
     try:
         with open(path, "rb") as file:
@@ -134,7 +134,7 @@ def _read(path: str) -> tuple[Backup, int]:
 
 
 def _show(args: argparse.Namespace, backup: Backup, size: int) -> int:
-    from tenure.cluster.backup import describe
+    from tenure.cluster.recovery.backup import describe
 
     found = describe(backup, size)
     if args.json:
@@ -171,9 +171,9 @@ def _declare_save(parser: Parser) -> None:
 
 def _save(args: argparse.Namespace) -> int:
     from tenure._connect_raft import raft_of
-    from tenure.cluster.backup import decode
     from tenure.cluster.client.admin.backup_download import fetch_backup
     from tenure.cluster.platform.files import write_file
+    from tenure.cluster.recovery.backup import decode
 
     if os.path.exists(args.file) and not args.force:
         raise UsageError(f"{args.file} already exists", "choose a different file, or pass --force to replace it")
@@ -202,8 +202,8 @@ def _declare_restore(parser: Parser) -> None:
 
 
 def _restore(args: argparse.Namespace) -> int:
-    from tenure.cluster import recovery
-    from tenure.cluster.backup import new_group_state
+    from tenure.cluster.recovery import directories
+    from tenure.cluster.recovery.backup import new_group_state
 
     if args.discover and not args.single:
         return _restore_for_recovery(args)
@@ -212,7 +212,7 @@ def _restore(args: argparse.Namespace) -> int:
     backup, _ = _read(args.file)
     state = new_group_state(backup, members, round(args.longest_lease * 1000))
     with disk_env() as env:
-        recovery.write_directory(env, directory, state)
+        directories.write_directory(env, directory, state)
     described = describe_new_group(state, directory)
     if args.json:
         emit_json(described)
@@ -223,8 +223,8 @@ def _restore(args: argparse.Namespace) -> int:
 
 def _restore_for_recovery(args: argparse.Namespace) -> int:
     """Write a directory that counts as a survivor of the backup's group. Its replica never votes with that data."""
-    from tenure.cluster import recovery
-    from tenure.cluster.backup import load, new_group_state
+    from tenure.cluster.recovery import directories
+    from tenure.cluster.recovery.backup import load, new_group_state
 
     me = str(args.advertise or args.listen)
     directory = directory_of(args, me)
@@ -232,7 +232,7 @@ def _restore_for_recovery(args: argparse.Namespace) -> int:
     state = new_group_state(backup, [me], round(args.longest_lease * 1000))
     state = replace(state, cluster_id=load(backup.state, args.file).cluster_id or state.cluster_id)
     with disk_env() as env:
-        recovery.write_directory(env, directory, state)
+        directories.write_directory(env, directory, state)
     following = f"start all replicas, then run: tenure recover --discover {','.join(args.discover)} --yes"
     if args.json:
         emit_json({"data_dir": directory, "next": following})

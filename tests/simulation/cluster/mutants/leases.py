@@ -8,11 +8,11 @@ from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
-from tenure.cluster import backup
 from tenure.cluster.client.link.connection import NodeConnection
 from tenure.cluster.client.link.leader_link import LeaderLink
 from tenure.cluster.protocol.codes import Status
 from tenure.cluster.raft.leader import Replication
+from tenure.cluster.recovery import backup
 from tenure.cluster.server import context as context_module
 from tenure.cluster.server.batcher import Batcher
 from tenure.cluster.server.cluster_time import ClusterClock

@@ -5,9 +5,9 @@ from __future__ import annotations
 import statistics
 from typing import Final
 
-from tenure.cluster.node import Node
 from tenure.cluster.platform import machine
 from tenure.cluster.platform.ports import Env
+from tenure.cluster.replica.node import Node
 from tenure.core.runtime import logs
 
 logger = logs.Logger(__name__)

@@ -12,12 +12,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from tenure.cluster import restores
 from tenure.cluster._table import LeaseTable, join_large
+from tenure.cluster.protocol.batches import batch_of
 from tenure.cluster.protocol.codec import pack, unpack
 from tenure.cluster.protocol.codes import Op
 from tenure.cluster.protocol.limits import FORMAT_LEVEL
-from tenure.cluster.server.batcher import batch_of
+from tenure.cluster.recovery import restores
 from tenure.core.errors import CoordinationError, UsageError
 from tenure.core.limits import LEASE_MAX_MS
 from tenure.core.runtime import logs

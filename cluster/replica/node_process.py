@@ -21,17 +21,17 @@ import sys
 from collections.abc import Callable
 from typing import Any, Final
 
-from tenure.cluster.group.wakeup import Wakeup, sleep
+from tenure.cluster.config import NodeConfig
 from tenure.cluster.net.discovery import parse_discover, parse_names
 from tenure.cluster.net.secrets import ROLES, Secrets
 from tenure.cluster.net.tls import Tls
-from tenure.cluster.node import NodeConfig
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Env
 from tenure.cluster.platform.sockets import allow_descriptors
+from tenure.cluster.platform.wakeup import Wakeup, sleep
 from tenure.cluster.protocol.limits import DESCRIPTORS_WANTED
-from tenure.cluster.replica_files import ReplicaFiles, decode_error, encode_error
-from tenure.cluster.runner import POLL_S, StandaloneRunner
+from tenure.cluster.replica.replica_files import ReplicaFiles, decode_error, encode_error
+from tenure.cluster.replica.runner import POLL_S, StandaloneRunner
 from tenure.core.errors import CoordinationError, UsageError
 from tenure.core.runtime import logs
 from tenure.core.runtime.address import Address
@@ -42,7 +42,7 @@ from tenure.core.runtime.processes import can_monitor, disown_parent, own_mark
 PARENT_CHECK_S: Final = 0.25
 EXIT_TIMEOUT_S: Final = 1.5
 """A child that takes longer than this to stop is killed."""
-_PROGRAM: Final = "import sys; sys.path[:] = sys.argv[2:]; from tenure.cluster.node_process import main; main()"
+_PROGRAM: Final = "import sys; sys.path[:] = sys.argv[2:]; from tenure.cluster.replica.node_process import main; main()"
 
 
 class _Channel(asyncio.Protocol):

@@ -13,17 +13,17 @@ from typing import Any, Final
 from tenure.cluster.client.link.connector import TcpConnector
 from tenure.cluster.client.link.direct import LINK_ERRORS, DirectLink, NodeAnswers, ask_nodes
 from tenure.cluster.group import forming
-from tenure.cluster.group.absences import report_absences
 from tenure.cluster.group.forming import FormingDecision, Survey
 from tenure.cluster.group.messages import GroupView, read_message, report_of
-from tenure.cluster.group.replica import Replica
-from tenure.cluster.group.survivor import serve_recovery
-from tenure.cluster.group.wakeup import Wakeup, sleep
 from tenure.cluster.net.discovery import Discovery
-from tenure.cluster.node import Node
 from tenure.cluster.platform.ports import Connection, Env, Hello, Welcome
+from tenure.cluster.platform.wakeup import Wakeup, sleep
 from tenure.cluster.protocol.codec import pack
 from tenure.cluster.protocol.codes import Op, Status
+from tenure.cluster.replica.absences import report_absences
+from tenure.cluster.replica.node import Node
+from tenure.cluster.replica.replica import Replica
+from tenure.cluster.replica.survivor import serve_recovery
 from tenure.cluster.storage import Storage
 from tenure.core.errors import CoordinationError, Unavailable
 from tenure.core.runtime import logs

@@ -7,15 +7,15 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from tenure.cluster import recovery
 from tenure.cluster._table import LeaseTable
-from tenure.cluster.backup import ID_BYTES, Backup, NewGroupState, new_group_state
-from tenure.cluster.group.replica import Replica
-from tenure.cluster.group.wakeup import completed
-from tenure.cluster.node import Node
 from tenure.cluster.platform.ports import Connection
+from tenure.cluster.platform.wakeup import completed
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.raft.formats import encode_snapshot
+from tenure.cluster.recovery import directories
+from tenure.cluster.recovery.backup import ID_BYTES, Backup, NewGroupState, new_group_state
+from tenure.cluster.replica.node import Node
+from tenure.cluster.replica.replica import Replica
 from tenure.cluster.server import replies
 from tenure.cluster.server.context import Responder
 from tenure.cluster.storage.meta import split_ids
@@ -92,7 +92,7 @@ def _new_state(replica: Replica, longest_ms: int) -> NewGroupState:
     env, storage, address = replica.env, replica.storage, replica.address
     if replica.has_data:
         data = StoppedNodeData(storage.meta.state, storage.journal[:], storage.snapshots.latest())
-        backup = recovery.survivor_of(env, data, replica.config.directory, address).backup
+        backup = directories.survivor_of(env, data, replica.config.directory, address).backup
     else:
         # No write is known to have survived, so the loss reaches back to the beginning.
         backup = Backup(env.entropy(ID_BYTES), 0, address, 0, 0, (), LeaseTable().snapshot())

@@ -10,13 +10,14 @@ from typing import Final
 
 from tenure.cluster.client.link.dispatcher import Dispatcher
 from tenure.cluster.client.witness import Witness
-from tenure.cluster.drain import NodeDrain
-from tenure.cluster.group.replica import Processes, Replica
-from tenure.cluster.group.tracker import ReplicaConnector, start_replica
-from tenure.cluster.group.wakeup import completed, sleep
-from tenure.cluster.node import Node, NodeConfig
+from tenure.cluster.config import NodeConfig
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Env, Hello
+from tenure.cluster.platform.wakeup import completed, sleep
+from tenure.cluster.replica.drain import NodeDrain
+from tenure.cluster.replica.node import Node
+from tenure.cluster.replica.replica import Processes, Replica
+from tenure.cluster.replica.tracker import ReplicaConnector, start_replica
 from tenure.cluster.storage import Storage
 from tenure.core.errors import CoordinationError
 from tenure.core.runtime.processes import can_monitor

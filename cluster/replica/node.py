@@ -3,153 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Any
 
-from tenure.cluster import metrics
-from tenure.cluster._wire import is_valid_name
-from tenure.cluster.net import NodeNetwork, check_exposure, memory_pair
-from tenure.cluster.net.discovery import DiscoverySource
-from tenure.cluster.net.secrets import NO_SECRETS, Secrets
-from tenure.cluster.net.tls import Credentials, Tls
+from tenure.cluster.config import NodeConfig
+from tenure.cluster.net import NodeNetwork, memory_pair
+from tenure.cluster.net.tls import Credentials
 from tenure.cluster.platform import machine
 from tenure.cluster.platform.ports import Connection, Env, Hello, Welcome
 from tenure.cluster.protocol.codes import VOTING_ROLES
-from tenure.cluster.protocol.limits import (
-    ELECTION_TIMEOUT_MAX_S,
-    ELECTION_TIMEOUT_MIN_S,
-    HEARTBEAT_S,
-    PEERS_MAX,
-)
+from tenure.cluster.replica import metrics
 from tenure.cluster.server.holders import Holders
 from tenure.cluster.server.server import Server
-from tenure.cluster.storage import Durability, Storage, open_storage
-from tenure.core.errors import CoordinationError, Unavailable, UsageError
+from tenure.cluster.storage import Storage
+from tenure.core.errors import CoordinationError, Unavailable
 from tenure.core.runtime import logs
-from tenure.core.runtime.address import Address
 
 logger = logs.Logger(__name__)
 
-DURABILITIES: tuple[Durability, ...] = ("fsync", "process")
-REPLACE_AFTER_S = 30.0
 DISK_CHECK_S = 10.0
-ANY_HOSTS = ("0.0.0.0", "::", "*")
-
-
-@dataclass(frozen=True, slots=True)
-class NodeConfig:
-    """The configuration of a node. See ``tenure.join`` for the attributes that are not described here.
-
-    Attributes:
-        election_min_s, election_max_s: a follower starts an election when it has had no contact with a leader for a
-            random time in this range.
-        metrics: the address on which to serve metrics over HTTP, or None to disable them.
-        metrics_names: the lease names whose holders are included in the metrics.
-        forms: whether the node may form a new group with ``peers``. Its replica decides this.
-        passive: the node accepts no peers, and only answers requests. Its replica decides this.
-    """
-
-    listen: Address
-    peers: tuple[str, ...] = ()
-    advertise: Address | None = None
-    data_dir: str | None = None
-    ephemeral: bool = False
-    durability: Durability = "fsync"
-    single: bool = False
-    secrets: Secrets = NO_SECRETS
-    tls: Tls | None = None
-    insecure: bool = False
-    election_min_s: float = ELECTION_TIMEOUT_MIN_S
-    election_max_s: float = ELECTION_TIMEOUT_MAX_S
-    heartbeat_s: float = HEARTBEAT_S
-    metrics: Address | None = None
-    metrics_names: tuple[str, ...] = ()
-    discover: DiscoverySource | None = None
-    voters: int = 3
-    replace_after_s: float = REPLACE_AFTER_S
-    zone: str = ""
-    cluster_id: bytes = b""
-    node_process: bool = False
-    forms: bool = True
-    passive: bool = False
-
-    @property
-    def address(self) -> str:
-        """The node id, which is the address that the other nodes use to reach this node."""
-        return str(self.advertise or self.listen)
-
-    @property
-    def directory(self) -> str:
-        return self.data_dir or f"tenure-data/{self.address}".replace("unix:", "")
-
-    def accepts(self, cluster_id: bytes, predecessors: tuple[bytes, ...]) -> bool:
-        """Return whether the ``cluster_id`` setting allows this group. An empty id stands for no group."""
-        return not cluster_id or self.cluster_id in (b"", cluster_id, *predecessors)
-
-    def open_storage(self, env: Env) -> Storage:
-        """Open the data directory. Raises the errors of ``storage.open_storage``."""
-        return open_storage(env, None if self.ephemeral else self.directory, self.durability)
-
-    def _check_group(self) -> None:
-        others = [peer for peer in self.peers if peer != self.address]
-        if self.discover is not None:
-            if self.peers or self.single:
-                other = "single" if self.single else "peers"
-                raise UsageError(f"the options 'discover' and '{other}' cannot be used together", "remove one of them")
-            if self.listen.is_unix:
-                raise UsageError(f"'discover' needs a TCP port, but listen is {self.listen}", "listen on host:port")
-        elif not others and not self.single:
-            raise UsageError(
-                f"node {self.listen} has no peers",
-                "pass a DNS name for all replicas (discover), the addresses of the other nodes (peers), "
-                "or run a single-node group (--single, or single=True)",
-            )
-        written: dict[str, str] = {}
-        for address in (self.address, *self.peers):
-            if (first := written.setdefault(address.replace("localhost:", "127.0.0.1:"), address)) != address:
-                raise UsageError(
-                    f"{first} and {address} are the same node", "use only one of the two forms, on every node"
-                )
-        if self.single and others:
-            raise UsageError(
-                "the options 'single' and 'peers' cannot be used together", "remove either --single or --peers"
-            )
-        if len(self.peers) > PEERS_MAX:
-            raise UsageError(
-                f"got {len(self.peers)} peers, but the limit is {PEERS_MAX}", "a Raft group of 3 or 5 nodes is enough"
-            )
-
-    def check(self) -> None:
-        """Raise UsageError if the settings are invalid or contradict each other."""
-        self._check_group()
-        shown = self.advertise or self.listen
-        if not shown.is_unix and shown.port == 0:
-            raise UsageError(f"{shown}: port 0 cannot be advertised to other nodes", "choose a fixed port")
-        if shown.host in ANY_HOSTS and (self.discover is None or self.advertise is not None):
-            raise UsageError(
-                f"{shown} is a wildcard address, which other nodes cannot connect to",
-                "pass the address at which they can reach this node (advertise= or --advertise)",
-            )
-        if self.durability not in DURABILITIES:
-            raise UsageError(f"unknown durability {self.durability!r}", "choose fsync or process")
-        if self.ephemeral and self.data_dir is not None:
-            raise UsageError(
-                "the option 'ephemeral' and a data directory cannot be used together", "remove one of the two options"
-            )
-        if not 0 < self.heartbeat_s * 3 < self.election_min_s < self.election_max_s:
-            raise UsageError(
-                f"election timeout {self.election_min_s}-{self.election_max_s} s is not valid for a heartbeat of "
-                f"{self.heartbeat_s} s",
-                "the minimum timeout must be longer than three heartbeats, and shorter than the maximum",
-            )
-        for name in self.metrics_names:
-            if not isinstance(name, str) or not is_valid_name(name.encode("utf-8", "replace")):
-                raise UsageError(
-                    f"metrics_names contains {name!r}, which is not a valid name",
-                    "pass the same lease names that you pass to acquire",
-                )
-        self.secrets.of_role("peer")
-        check_exposure((self.listen,), self.secrets, self.tls, self.insecure)
 
 
 class Node:

@@ -20,10 +20,10 @@ import tempfile
 from dataclasses import replace
 from typing import Any, Final
 
-from tenure.cluster.group.replica import Processes, ReplicaState
-from tenure.cluster.node import NodeConfig
+from tenure.cluster.config import NodeConfig
 from tenure.cluster.platform import machine
 from tenure.cluster.platform.files import LockedFile, create_directory, refuse_interrupted_recovery
+from tenure.cluster.replica.replica import Processes, ReplicaState
 from tenure.cluster.storage.storage import guarded
 from tenure.core.errors import AuthenticationError, CoordinationError, ProtocolError, Unavailable, UsageError
 from tenure.core.runtime import logs

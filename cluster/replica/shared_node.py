@@ -13,16 +13,17 @@ from typing import Any, Final
 
 from tenure.cluster.client.backend import RaftBackend
 from tenure.cluster.client.link.connector import TcpConnector
-from tenure.cluster.delay import DelayMeter
-from tenure.cluster.group.wakeup import Wakeup
+from tenure.cluster.config import ANY_HOSTS, NodeConfig
 from tenure.cluster.net.discovery import Discovery
 from tenure.cluster.net.tls import Credentials
-from tenure.cluster.node import ANY_HOSTS, Node, NodeConfig
-from tenure.cluster.node_process import ChildRunner
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Connection, Env, Hello, Welcome
-from tenure.cluster.replica_files import NODE, SUCCESSORS, ReplicaFiles
-from tenure.cluster.runner import NodeRunner
+from tenure.cluster.platform.wakeup import Wakeup
+from tenure.cluster.replica.delay import DelayMeter
+from tenure.cluster.replica.node import Node
+from tenure.cluster.replica.node_process import ChildRunner
+from tenure.cluster.replica.replica_files import NODE, SUCCESSORS, ReplicaFiles
+from tenure.cluster.replica.runner import NodeRunner
 from tenure.core.errors import CoordinationError, Unavailable
 from tenure.core.runtime import logs
 from tenure.core.runtime.address import Address

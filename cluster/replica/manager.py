@@ -14,11 +14,11 @@ from typing import Any, Final
 from tenure.cluster.group import policy
 from tenure.cluster.group.messages import GroupView, Offer, read_message, voting_members
 from tenure.cluster.group.policy import PolicyInput, Spare, Voter, VoterChange
-from tenure.cluster.node import Node
 from tenure.cluster.platform.ports import ChangeOutcome, Connection, Env
 from tenure.cluster.protocol.codec import unpack
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.protocol.limits import VOTER_COUNTS
+from tenure.cluster.replica.node import Node
 from tenure.cluster.server import replies
 from tenure.cluster.server.context import TICK, Responder
 from tenure.cluster.server.handlers import change_group

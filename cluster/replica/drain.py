@@ -21,12 +21,12 @@ from typing import Final
 
 from tenure.cluster.client.link.direct import LINK_ERRORS, DirectLink
 from tenure.cluster.group.messages import GroupView, report_of
-from tenure.cluster.group.replica import Replica
-from tenure.cluster.group.tracker import ReplicaConnector
-from tenure.cluster.group.wakeup import sleep
-from tenure.cluster.node import Node
 from tenure.cluster.platform.ports import Hello
+from tenure.cluster.platform.wakeup import sleep
 from tenure.cluster.protocol.codes import CLOSING_NODE_PREFIX, Op
+from tenure.cluster.replica.node import Node
+from tenure.cluster.replica.replica import Replica
+from tenure.cluster.replica.tracker import ReplicaConnector
 from tenure.core.runtime import logs
 
 logger = logs.Logger(__name__)

@@ -13,15 +13,16 @@ from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from tenure.cluster.group.history import VoterHistory
-from tenure.cluster.group.manager import manage
+from tenure.cluster.config import ANY_HOSTS, NodeConfig
 from tenure.cluster.group.messages import GroupView, Offer, Report, voting_members
-from tenure.cluster.group.wakeup import sleep
 from tenure.cluster.net.metrics_page import MetricsPage
 from tenure.cluster.net.tls import Credentials
-from tenure.cluster.node import ANY_HOSTS, Node, NodeConfig
 from tenure.cluster.platform import machine
 from tenure.cluster.platform.ports import Env
+from tenure.cluster.platform.wakeup import sleep
+from tenure.cluster.replica.history import VoterHistory
+from tenure.cluster.replica.manager import manage
+from tenure.cluster.replica.node import Node
 from tenure.cluster.storage import INDEX, TERM, Meta, Storage
 from tenure.cluster.storage.storage import memory_storage
 from tenure.core.errors import CoordinationError, Unavailable, UsageError

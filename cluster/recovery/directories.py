@@ -8,14 +8,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from tenure.cluster import restores
 from tenure.cluster._table import LeaseTable
-from tenure.cluster.backup import ID_BYTES, Backup, NewGroupState
 from tenure.cluster.platform.ports import Disk, Env
+from tenure.cluster.protocol.batches import header_of
 from tenure.cluster.protocol.limits import FORMAT_LEVEL
 from tenure.cluster.raft.config import SNAPSHOT_MAX_BYTES
 from tenure.cluster.raft.formats import decode_member_list, decode_snapshot, encode_snapshot, is_member_list
-from tenure.cluster.server.batcher import header_of
+from tenure.cluster.recovery import restores
+from tenure.cluster.recovery.backup import ID_BYTES, Backup, NewGroupState
 from tenure.cluster.storage import StorageDamaged
 from tenure.cluster.storage.meta import PersistentState
 from tenure.cluster.storage.offline import StoppedNodeData, begin_directory, read_directory

@@ -12,13 +12,13 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from tenure.cluster.client import replies
+from tenure.cluster.client.census import explore
 from tenure.cluster.client.link.connector import Connector
 from tenure.cluster.client.link.direct import LINK_ERRORS, ask_nodes, call_node
-from tenure.cluster.group.census import explore
 from tenure.cluster.group.forming import current_groups
 from tenure.cluster.group.messages import Report, report_of, voting_members
-from tenure.cluster.group.wakeup import sleep
 from tenure.cluster.platform.ports import Env
+from tenure.cluster.platform.wakeup import sleep
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.protocol.limits import PREDECESSORS_MAX
 from tenure.core.errors import Indeterminate, Unavailable, UsageError

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Final
 
 from tenure.cluster.group.messages import voting_members
-from tenure.cluster.group.replica import Replica
-from tenure.cluster.group.wakeup import sleep
+from tenure.cluster.platform.wakeup import sleep
+from tenure.cluster.replica.replica import Replica
 from tenure.core.runtime import logs
 
 logger = logs.Logger(__name__)

@@ -1,0 +1,1 @@
+"""What runs a node in an application: its lifecycle, its processes and its drain."""
