@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Any, Final
 
 from tenure.cluster.config import ANY_HOSTS, NodeConfig
@@ -23,6 +23,7 @@ from tenure.cluster.platform.wakeup import sleep
 from tenure.cluster.replica.history import VoterHistory
 from tenure.cluster.replica.manager import manage
 from tenure.cluster.replica.node import Node
+from tenure.cluster.replica.processes import Processes
 from tenure.cluster.storage import INDEX, TERM, Meta, Storage
 from tenure.cluster.storage.storage import memory_storage
 from tenure.core.errors import CoordinationError, Unavailable, UsageError
@@ -34,44 +35,6 @@ logger = logs.Logger(__name__)
 READY_POLL_S: Final = 0.02
 VIEW_EXPIRY_S: Final = 2.5
 """How long the leader's last reply counts as current."""
-
-
-@dataclass(frozen=True, slots=True)
-class ReplicaState:
-    """What all processes of a replica share. It outlasts the process that runs the node.
-
-    Attributes:
-        started_at: when the first process started, in seconds since the Unix epoch.
-        address: the advertised address, once it is known.
-        cluster_id: the group's id, once it is stored.
-        ready: the replica has taken its place in the group. This stays true, whatever happens to other replicas.
-        problem: why the replica is not ready, or why its node has stopped.
-        drained: the replica has closed, so no further process needs to run its node.
-        predecessors: the ids of the groups from which that group was recovered.
-    """
-
-    started_at: float
-    address: str = ""
-    cluster_id: bytes = b""
-    ready: bool = False
-    problem: CoordinationError | None = None
-    drained: bool = False
-    predecessors: tuple[bytes, ...] = ()
-
-
-class Processes:
-    """The processes that make up a replica. This base class is for a replica that consists of a single one."""
-
-    def __init__(self, started_at: float) -> None:
-        self.state = ReplicaState(started_at)
-
-    def publish(self, **changes: Any) -> None:
-        """Change attributes of ``state``."""
-        self.state = replace(self.state, **changes)
-
-    def has_successor(self) -> bool:
-        """Return whether a process that is not closing would take over the node."""
-        return False
 
 
 def _out_of_date(row: dict[str, Any]) -> dict[str, Any]:
@@ -123,7 +86,7 @@ class Replica:
         self._closed = False
         self._tasks: set[asyncio.Task[None]] = set()
         self._last_node: Node | None = None
-        self._metrics_page = MetricsPage(env, self._metrics, lambda: self.processes.state.ready)
+        self._metrics_page = MetricsPage(env, self._metrics, lambda: self.processes.state.rollout_ready)
 
     # Starting and stopping.
 
@@ -438,7 +401,7 @@ class Replica:
             await self.running()
             problem = self._problem()
             if problem is None:
-                self.processes.publish(ready=True, problem=None)
+                self.processes.publish(ready=True, rollout_ready=True, problem=None)
                 return
             if str(problem) != str(self.processes.state.problem):
                 self.processes.publish(problem=problem)

@@ -23,7 +23,7 @@ from typing import Any, Final
 from tenure.cluster.config import NodeConfig
 from tenure.cluster.platform import machine
 from tenure.cluster.platform.files import LockedFile, create_directory, refuse_interrupted_recovery
-from tenure.cluster.replica.replica import Processes, ReplicaState
+from tenure.cluster.replica.processes import Processes, ReplicaState
 from tenure.cluster.storage.storage import guarded
 from tenure.core.errors import AuthenticationError, CoordinationError, ProtocolError, Unavailable, UsageError
 from tenure.core.runtime import logs
@@ -145,7 +145,7 @@ class ReplicaFiles(Processes):
             self.state = ReplicaState(
                 fields["started_at"], fields["address"], bytes.fromhex(fields["cluster_id"]), fields["ready"],
                 fields["problem"] and decode_error(fields["problem"]), fields["drained"],
-                tuple(map(bytes.fromhex, fields["predecessors"])),
+                tuple(map(bytes.fromhex, fields["predecessors"])), self.state.rollout_ready or fields["rollout_ready"],
             )  # fmt: skip
         except (OSError, ValueError, KeyError):
             # The file is being written, or could not be written.
@@ -159,7 +159,7 @@ class ReplicaFiles(Processes):
         fields = {
             "pid": process_id(), "settings": self._settings, "started_at": state.started_at, "address": state.address,
             "cluster_id": state.cluster_id.hex(), "ready": state.ready, "drained": state.drained,
-            "predecessors": [each.hex() for each in state.predecessors],
+            "predecessors": [each.hex() for each in state.predecessors], "rollout_ready": state.rollout_ready,
             "problem": state.problem and encode_error(state.problem),
         }  # fmt: skip
         note = json.dumps(fields, ensure_ascii=False).encode(errors="replace").ljust(NOTE_BYTES)

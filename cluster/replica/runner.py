@@ -16,7 +16,8 @@ from tenure.cluster.platform.ports import Env, Hello
 from tenure.cluster.platform.wakeup import completed, sleep
 from tenure.cluster.replica.drain import NodeDrain
 from tenure.cluster.replica.node import Node
-from tenure.cluster.replica.replica import Processes, Replica
+from tenure.cluster.replica.processes import Processes
+from tenure.cluster.replica.replica import Replica
 from tenure.cluster.replica.tracker import ReplicaConnector, start_replica
 from tenure.cluster.storage import Storage
 from tenure.core.errors import CoordinationError

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING
 from tenure.cluster.config import NodeConfig
 from tenure.cluster.platform.wakeup import sleep
 from tenure.cluster.replica.drain import DRAIN_TIMEOUT_S, NodeDrain
-from tenure.cluster.replica.replica import Processes, Replica
+from tenure.cluster.replica.processes import Processes
+from tenure.cluster.replica.replica import Replica
 from tenure.cluster.replica.tracker import start_replica
 from tenure.cluster.storage import meta
 from tenure.cluster.storage.meta import PersistentState

@@ -1,0 +1,48 @@
+"""The state that the processes of a replica share."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import Any
+
+from tenure.core.errors import CoordinationError
+
+
+@dataclass(frozen=True, slots=True)
+class ReplicaState:
+    """What all processes of a replica share. It outlasts the process that runs the node.
+
+    Attributes:
+        started_at: when the first process started, in seconds since the Unix epoch.
+        address: the advertised address, once it is known.
+        cluster_id: the group's id, once it is stored.
+        ready: the replica has taken its place in the group. This stays true, whatever happens to other replicas.
+        problem: why the replica is not ready, or why its node has stopped.
+        drained: the replica has closed, so no further process needs to run its node.
+        predecessors: the ids of the groups from which that group was recovered.
+        rollout_ready: the platform may stop the next replica. Nothing resets this while the replica has a process.
+    """
+
+    started_at: float
+    address: str = ""
+    cluster_id: bytes = b""
+    ready: bool = False
+    problem: CoordinationError | None = None
+    drained: bool = False
+    predecessors: tuple[bytes, ...] = ()
+    rollout_ready: bool = False
+
+
+class Processes:
+    """The processes that make up a replica. This base class is for a replica that consists of a single one."""
+
+    def __init__(self, started_at: float) -> None:
+        self.state = ReplicaState(started_at)
+
+    def publish(self, **changes: Any) -> None:
+        """Change attributes of ``state``."""
+        self.state = replace(self.state, **changes)
+
+    def has_successor(self) -> bool:
+        """Return whether a process that is not closing would take over the node."""
+        return False
