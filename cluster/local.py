@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
 
 from tenure.cluster.client.backend import RaftBackend
 from tenure.cluster.client.link.connector import Connector
@@ -12,6 +11,7 @@ from tenure.cluster.platform import wall_clock
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import ChangeOutcome, Connection, Env, Hello, Welcome
 from tenure.cluster.protocol.limits import FORMAT_LEVEL
+from tenure.cluster.protocol.status import MemberStatus, NodeStatus
 from tenure.cluster.server.handlers import NO_GROUP
 from tenure.cluster.server.server import Server
 from tenure.core.errors import CoordinationError
@@ -42,27 +42,20 @@ class LocalLog:
     def has_fresh_majority(self) -> bool:
         return True
 
-    def status(self) -> dict[str, Any]:
-        me = {
-            "node_id": LOCAL_ADDRESS,
-            "role": "leader",
-            "match_index": self._index,
-            "lag": 0,
-            "connected": True,
-            "voter": True,
-        }
-        return {
-            "node_id": LOCAL_ADDRESS,
-            "role": "leader",
-            "term": self.term,
-            "leader": LOCAL_ADDRESS,
-            "has_quorum": True,
-            "members": [{**me, "level": FORMAT_LEVEL}],
-            "last_index": self._index,
-            "commit_index": self._index,
-            "applied_index": self._index,
-            "caught_up": True,
-        }
+    def status(self) -> NodeStatus:
+        me = MemberStatus(LOCAL_ADDRESS, "leader", self._index, lag=0, connected=True, voter=True, level=FORMAT_LEVEL)
+        return NodeStatus(
+            node_id=LOCAL_ADDRESS,
+            role="leader",
+            term=self.term,
+            leader=LOCAL_ADDRESS,
+            has_quorum=True,
+            members=(me,),
+            last_index=self._index,
+            commit_index=self._index,
+            applied_index=self._index,
+            caught_up=True,
+        )
 
     def node_ended(self, boot_key: bytes) -> None:
         """Do nothing, because there are no other nodes."""

@@ -301,7 +301,7 @@ class RaftBackend(Backend):
             leader = yield self.request(operations.LEADER_STATUS, min(timeout_s, operations.ELECTION_WAIT_S))
         except CoordinationError:
             census = yield CensusCall(self._env, self.dispatcher, self._connector, self._role, None)
-            if census is None or census.group["has_quorum"]:
+            if census is None or census.group.has_quorum:
                 raise
             return facts_of(census.group, group_facts(census, None))
         census = yield CensusCall(self._env, self.dispatcher, self._connector, self._role, leader)

@@ -8,19 +8,16 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any
 
 from tenure.cluster.client.link.connector import Connector
 from tenure.cluster.client.link.direct import NodeAnswers, ask_nodes
-from tenure.cluster.group.messages import report_of, voting_members
 from tenure.cluster.platform.ports import Env
+from tenure.cluster.protocol.status import NodeStatus
 from tenure.core.errors import CoordinationError, Unavailable
-
-NodeStatus = dict[str, Any]
 
 
 def leads(status: NodeStatus) -> bool:
-    return bool(status["has_quorum"] and status["leader"] == status["node_id"])
+    return status.has_quorum and status.leader == status.node_id
 
 
 async def explore(
@@ -43,13 +40,11 @@ async def explore(
     statuses: dict[str, NodeStatus] = {}
     while unasked := [address for address in addresses[:most] if address not in answers]:
         answers.update(await ask_nodes(env, connector, role, "operator", unasked, timeout_s, enough))
-        statuses = {address: answer for address, answer in answers.items() if isinstance(answer, dict)}
+        statuses = {address: answer for address, answer in answers.items() if isinstance(answer, NodeStatus)}
         if any(map(enough, statuses.values())):
             break
-        voters = [each for status in statuses.values() for each in voting_members(status)]
-        addresses = list(
-            dict.fromkeys([*voters, *(each for status in statuses.values() for each in status["replicas"])])
-        )
+        voters = [each for status in statuses.values() for each in status.voting_members]
+        addresses = list(dict.fromkeys([*voters, *(each for status in statuses.values() for each in status.replicas)]))
     if statuses:
         return statuses
     for error in answers.values():
@@ -74,7 +69,7 @@ class Census:
     @cached_property
     def source(self) -> str:
         """The address of the node that knows the group best. Stale settings may also have led to unrelated groups."""
-        reports = {address: report_of(status) for address, status in self.answers.items()}
+        reports = {address: status.report for address, status in self.answers.items()}
         wanted = {reports[address].cluster_id for address in self.given if address in reports} - {b""}
 
         def rank(address: str) -> tuple[object, ...]:
@@ -92,20 +87,20 @@ class Census:
     @property
     def voters(self) -> int:
         """The number of voters that the group keeps, or will keep once it has formed. It is 0 for a static group."""
-        report = report_of(self.group)
+        report = self.group.report
         if report.has_data and not report.passive:
-            return int(self.group["voters"])
-        return int(self.group["voters"]) or report.voters or report.wanted_voters
+            return self.group.voters
+        return self.group.voters or report.voters or report.wanted_voters
 
     @cached_property
     def nodes(self) -> dict[str, NodeStatus]:
         """The answers, except for those from other groups."""
-        report = report_of(self.group)
+        report = self.group.report
         known = (b"", report.cluster_id, *report.predecessors)
-        return {address: status for address, status in self.answers.items() if report_of(status).cluster_id in known}
+        return {address: status for address, status in self.answers.items() if status.report.cluster_id in known}
 
     @property
     def second_group(self) -> str:
         """An address at which the operator or a replica has found another group, or an empty string."""
         given = [address for address in self.given if address in self.answers and address not in self.nodes]
-        return next(filter(None, (*given, *(status["second_group"] for status in self.nodes.values()))), "")
+        return next(filter(None, (*given, *(status.second_group for status in self.nodes.values()))), "")

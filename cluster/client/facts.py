@@ -8,16 +8,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Final
 
-from tenure.cluster.client.census import Census, NodeStatus, explore
+from tenure.cluster.client.census import Census, explore
 from tenure.cluster.client.link.connector import Connector
 from tenure.cluster.client.link.direct import ask_nodes
 from tenure.cluster.client.link.dispatcher import Dispatcher
 from tenure.cluster.client.link.request import Request
 from tenure.cluster.client.rows import is_responsive, records_share
-from tenure.cluster.group.messages import report_of, voting_members
 from tenure.cluster.platform.ports import Env
+from tenure.cluster.protocol.status import NodeStatus
 from tenure.core.errors import CoordinationError, closing_error
 from tenure.core.facts import BackendFacts, GroupFacts, NodeFacts
 
@@ -59,15 +59,15 @@ class CensusCall(Request):
             self._dispatcher.open_calls.pop(self, None)
 
     async def _with_leader(self, leader: NodeStatus) -> Census:
-        rows = sorted(leader["members"], key=lambda row: row["role"] == "spare")
-        silent = {row["node_id"] for row in rows if not is_responsive(leader, row)}
+        rows = sorted(leader.members, key=lambda row: row.role == "spare")
+        silent = {row.node_id for row in rows if not is_responsive(leader, row)}
         # The client's own addresses may lead to a second group.
         given = list(self._connector.endpoints)
-        wanted = dict.fromkeys([*voting_members(leader), *given, *(row["node_id"] for row in rows)])
-        addresses = [address for address in wanted if address not in (leader["node_id"], *silent)][:NODES_ASKED_MAX]
+        wanted = dict.fromkeys([*leader.voting_members, *given, *(row.node_id for row in rows)])
+        addresses = [address for address in wanted if address not in (leader.node_id, *silent)][:NODES_ASKED_MAX]
         answers = await ask_nodes(self._env, self._connector, self._role, "operator", addresses, ANSWER_TIMEOUT_S)
-        statuses = {address: answer for address, answer in answers.items() if isinstance(answer, dict)}
-        return Census([leader["node_id"], *given], {leader["node_id"]: leader, **statuses})
+        statuses = {address: answer for address, answer in answers.items() if isinstance(answer, NodeStatus)}
+        return Census([leader.node_id, *given], {leader.node_id: leader, **statuses})
 
     async def _without_leader(self) -> Census | None:
         addresses = self._dispatcher.link.addresses
@@ -94,41 +94,43 @@ class CensusCall(Request):
 
 def facts_of(status: NodeStatus, group: GroupFacts | None = None) -> BackendFacts:
     """Return the facts in the status of the node that knows the backend best."""
-    return BackendFacts(status["wall_ms"] / 1000, status["grants_in_ms"] / 1000, records_share(status), group)
+    return BackendFacts(
+        status.wall_ms / 1000, status.grants_in_ms / 1000, records_share(status.records, status.record_bytes), group
+    )
 
 
 def group_facts(census: Census, leader: NodeStatus | None) -> GroupFacts:
     status = leader or census.group
     # A node may have answered at several addresses.
-    nodes = list({node["node_id"]: node for node in census.nodes.values()}.values())
-    voters = voting_members(status)
+    nodes = list({node.node_id: node for node in census.nodes.values()}.values())
+    voters = status.voting_members
     return GroupFacts(
         voters=tuple(voters),
         nodes=tuple(map(_node_facts, nodes)),
         managed=census.voters > 0,
-        has_spare=any(row["role"] in ("spare", "joining") for row in status["members"]),
-        formed=any(report_of(node).cluster_id for node in nodes),
+        has_spare=any(row.role in ("spare", "joining") for row in status.members),
+        formed=any(node.report.cluster_id for node in nodes),
         leaderless_s=None if leader else _leaderless_s(nodes),
-        silent_s={} if leader is None else {address: ms / 1000 for address, ms in leader["silent_ms"].items()},
-        replace_after_s=status["replace_after_ms"] / 1000,
+        silent_s={} if leader is None else {address: ms / 1000 for address, ms in leader.silent_ms.items()},
+        replace_after_s=status.replace_after_ms / 1000,
         second_group=census.second_group,
     )
 
 
 def _leaderless_s(nodes: Sequence[NodeStatus]) -> float:
     """Return the longest time that a voter has been without a leader, because one that has restarted knows less."""
-    return max((int(node["leaderless_ms"]) for node in nodes if node["member"]), default=0) / 1000
+    return max((node.leaderless_ms for node in nodes if node.member), default=0) / 1000
 
 
-def _node_facts(status: dict[str, Any]) -> NodeFacts:
-    expiring = status.get("certificate_expiring")
+def _node_facts(status: NodeStatus) -> NodeFacts:
+    expires_at = status.certificate_expires_at if status.certificate_expiring else None
     return NodeFacts(
-        address=status["node_id"],
-        has_data=report_of(status).has_data,
-        delay_ms=status["delay_ms"],
-        delayed_s=status["delayed_ms"] / 1000,
-        disk_free_bytes=status["disk_free_bytes"],
-        disk_total_bytes=status["disk_total_bytes"],
-        expiring_certificate=(status["certificate_file"], status["certificate_expires_at"]) if expiring else None,
-        waiting=status["problem"],
+        address=status.node_id,
+        has_data=status.report.has_data,
+        delay_ms=status.delay_ms,
+        delayed_s=status.delayed_ms / 1000,
+        disk_free_bytes=status.disk_free_bytes,
+        disk_total_bytes=status.disk_total_bytes,
+        expiring_certificate=None if expires_at is None else (status.certificate_file, expires_at),
+        waiting=status.problem,
     )

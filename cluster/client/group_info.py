@@ -9,6 +9,8 @@ from tenure.cluster.client.link.dispatcher import Dispatcher, LinkListener
 from tenure.cluster.client.operations import Operation, OperationRequest
 from tenure.cluster.client.replies import Reply
 from tenure.cluster.protocol.codes import Op, Push
+from tenure.cluster.protocol.maps import from_map
+from tenure.cluster.protocol.status import NodeStatus
 from tenure.core.backend import NO_DRAIN, TIMEOUT_S, Loss
 from tenure.core.errors import Unavailable
 from tenure.core.runtime.call_loop import Call
@@ -59,15 +61,15 @@ class GroupInfoCache(LinkListener):
         return _GroupInfoRequest(self._dispatcher, Operation("losses", (int(Op.MEMBERS),), read), timeout_s)
 
     def _read(self, sent: float, reply: Reply) -> tuple[Loss, ...]:
-        status, now = dict(reply[1]), self._dispatcher.clock()
-        if "wall_ms" in status:
+        status = from_map(NodeStatus, reply[1])
+        now = self._dispatcher.clock()
+        if status.wall_ms:
             # The leader read its clock at some point between ``sent`` and now. A slow reply is imprecise, so move the
             # estimate only as far as needed to fit that interval.
-            wall = status["wall_ms"] / 1000
+            wall = status.wall_ms / 1000
             before = self._dispatcher.wall() - now if self._wall_offset is None else self._wall_offset
             self._wall_offset, self._refresh_at = min(max(before, wall - now), wall - sent), now + REFRESH_INTERVAL_S
-        rows = status.get("restores", ())
-        losses = tuple(Loss(since / 1000, until / 1000, int(first)) for since, until, first in rows)
+        losses = tuple(Loss(since / 1000, until / 1000, first) for since, until, first in status.restores)
         if not all(loss.until for loss in losses):
             raise Unavailable("the Raft group was restored and has not finished forming", "try again")
         self.losses = losses

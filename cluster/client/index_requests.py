@@ -97,7 +97,7 @@ class QueueSizesRequest(_PagedRequest):
 
     def add(self, rows: list[Any], more: bool) -> dict[str, QueueSize] | None:
         for name, count, first_time, size in rows:
-            share = records_share({"records": count, "record_bytes": size})
+            share = records_share(count, size)
             self._found[_name(name)] = QueueSize(int(count), int(first_time), share)
         return None if more else self._found
 

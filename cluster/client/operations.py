@@ -14,6 +14,8 @@ from tenure.cluster.client.rows import cluster_status, group_state, lease_page, 
 from tenure.cluster.client.watch_events import position
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.protocol.limits import LEASES_PAGE_MAX, VOTER_COUNTS
+from tenure.cluster.protocol.maps import from_map
+from tenure.cluster.protocol.status import NodeStatus
 from tenure.core.backend import Page
 from tenure.core.errors import UsageError, closing_error
 from tenure.core.runtime.address import Address
@@ -110,15 +112,24 @@ def nothing(reply: Reply) -> None:
     """Ignore the reply. This is the ``read`` function of operations that have no result."""
 
 
-STATUS: Final = Operation("status", (int(Op.STATUS),), cluster_status, anywhere=True)
-READY: Final = Operation("ready", STATUS.frame, lambda reply: cluster_status(reply).has_quorum, anywhere=True)
+def _status(reply: Reply) -> NodeStatus:
+    return from_map(NodeStatus, reply[1])
+
+
+def _records_used(reply: Reply) -> float:
+    status = _status(reply)
+    return records_share(status.records, status.record_bytes)
+
+
+STATUS: Final = Operation("status", (int(Op.STATUS),), lambda reply: cluster_status(_status(reply)), anywhere=True)
+READY: Final = Operation("ready", STATUS.frame, lambda reply: _status(reply).has_quorum, anywhere=True)
 # A replica asks the leader, and waits out an election, so that it does not become unready because another one died.
 LEADER_READY: Final = replace(READY, anywhere=False, request=_FalseWithoutReply)
 ELECTION_WAIT_S: Final = 3.0
 NOT_READY: Final = replace(READY, read=lambda reply: False, request=_FalseWithoutReply)
-RECORDS_USED: Final = Operation("records_used", STATUS.frame, lambda reply: records_share(dict(reply[1])))
-MEMBERS: Final = Operation("members", (int(Op.REPLICAS),), member_infos)
-LEADER_STATUS: Final = Operation("status", MEMBERS.frame, lambda reply: dict(reply[1]))
+RECORDS_USED: Final = Operation("records_used", STATUS.frame, _records_used)
+MEMBERS: Final = Operation("members", (int(Op.REPLICAS),), lambda reply: member_infos(_status(reply)))
+LEADER_STATUS: Final = Operation("status", MEMBERS.frame, _status)
 
 
 def state(name: bytes, consistent: bool, wall: Callable[[], float]) -> Operation[LeaderGroupState]:

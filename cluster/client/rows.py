@@ -7,8 +7,9 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta, timezone
 from typing import Any, Final, NamedTuple
 
-from tenure.cluster.protocol.codes import VOTING_ROLES, RowFlag
-from tenure.cluster.protocol.limits import FIRST_FORMAT_LEVEL, RECORDS_MAX, RECORDS_MAX_BYTES
+from tenure.cluster.protocol.codes import RowFlag
+from tenure.cluster.protocol.limits import RECORDS_MAX, RECORDS_MAX_BYTES
+from tenure.cluster.protocol.status import MemberStatus, NodeStatus
 from tenure.core.arguments import read_metadata
 from tenure.core.values import (
     ClusterStatus,
@@ -126,57 +127,50 @@ def lease_page(reply: list[Any]) -> LeasePage:
     return LeasePage(lease_rows(reply[2]), bool(reply[3]), waiting)
 
 
-def cluster_status(reply: list[Any]) -> ClusterStatus:
-    fields = reply[1]
-    if type(fields) is not dict:
-        raise ValueError("malformed status")
-    cluster_id = fields.get("cluster_id", "")
+def cluster_status(status: NodeStatus) -> ClusterStatus:
     return ClusterStatus(
-        cluster_id=cluster_id.hex() if isinstance(cluster_id, bytes) else str(cluster_id),
-        node_id=str(fields.get("node_id", "")),
-        role=str(fields.get("role", "")),
-        term=int(fields.get("term", 0)),
-        leader=str(fields["leader"]) if fields.get("leader") else None,
-        has_quorum=bool(fields.get("has_quorum", False)),
-        members=tuple(member for member in fields.get("members", ()) if isinstance(member, dict)),
-        commit_index=int(fields.get("commit_index", 0)),
-        applied_index=int(fields.get("applied_index", 0)),
-        cluster_time=int(fields.get("cluster_time_ms", 0)) / 1000,
-        grants_in=int(fields.get("grants_in_ms", 0)) / 1000,
-        ephemeral=bool(fields.get("ephemeral", False)),
-        format_level=int(fields.get("format_level", FIRST_FORMAT_LEVEL)),
-        voters=int(fields.get("voters", 0)),
-        tolerates=_tolerated_failures(fields) if fields.get("has_quorum") else 0,
-        changes=tuple(MembershipChange(moment(ms / 1000), *change) for ms, *change in fields.get("changes", ())),
+        cluster_id=status.cluster_id,
+        node_id=status.node_id,
+        role=status.role,
+        term=status.term,
+        leader=status.leader or None,
+        has_quorum=status.has_quorum,
+        members=tuple({key: value for key, value in row._asdict().items() if key != "zone"} for row in status.members),
+        commit_index=status.commit_index,
+        applied_index=status.applied_index,
+        cluster_time=status.cluster_time_ms / 1000,
+        grants_in=status.grants_in_ms / 1000,
+        ephemeral=status.ephemeral,
+        format_level=status.format_level,
+        voters=status.voters,
+        tolerates=_tolerated_failures(status) if status.has_quorum else 0,
+        changes=tuple(
+            MembershipChange(moment(ms / 1000), address, "added" if kind == "added" else "removed")
+            for ms, address, kind in status.changes
+        ),
     )
 
 
-def is_responsive(status: Mapping[str, Any], member: Mapping[str, Any]) -> bool:
+def is_responsive(status: NodeStatus, member: MemberStatus) -> bool:
     """Return whether a member is connected and, if the status is the leader's, has responded recently."""
-    silent_ms = status.get("silent_ms", {}).get(member["node_id"], 0)
-    return bool(member["connected"]) and silent_ms <= SILENT_ELECTION_TIMEOUTS * status.get("election_min_ms", 0)
+    silent_ms = status.silent_ms.get(member.node_id, 0)
+    return member.connected and silent_ms <= SILENT_ELECTION_TIMEOUTS * status.election_min_ms
 
 
-def _tolerated_failures(status: Mapping[str, Any]) -> int:
-    voters = [row for row in status.get("members", ()) if row["role"] in VOTING_ROLES]
+def _tolerated_failures(status: NodeStatus) -> int:
+    voters = [row for row in status.members if row.is_member]
     # Only the leader knows that a member is still catching up. The other nodes report None.
-    working = sum(is_responsive(status, row) and row["voter"] is not False for row in voters)
+    working = sum(is_responsive(status, row) and row.voter is not False for row in voters)
     return max(0, working - (len(voters) // 2 + 1))
 
 
-def records_share(status: Mapping[str, Any]) -> float:
+def records_share(count: int, size_bytes: int) -> float:
     """Return the fraction of record capacity in use, by count or by size, whichever is larger."""
-    return max(int(status.get("records", 0)) / RECORDS_MAX, int(status.get("record_bytes", 0)) / RECORDS_MAX_BYTES)
+    return max(count / RECORDS_MAX, size_bytes / RECORDS_MAX_BYTES)
 
 
-def member_infos(reply: list[Any]) -> tuple[MemberInfo, ...]:
-    fields = reply[1]
-    if type(fields) is not dict or type(fields.get("members")) is not list:
-        raise ValueError("malformed status")
+def member_infos(status: NodeStatus) -> tuple[MemberInfo, ...]:
     return tuple(
-        MemberInfo(
-            str(member["node_id"]), str(member["role"]), bool(member["voter"]), bool(member["connected"]),
-            int(member["match_index"] or 0), int(member["lag"] or 0), str(member.get("zone", "")),
-        )
-        for member in fields["members"]
-    )  # fmt: skip
+        MemberInfo(row.node_id, row.role, bool(row.voter), row.connected, row.match_index or 0, row.lag or 0, row.zone)
+        for row in status.members
+    )

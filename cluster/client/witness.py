@@ -16,7 +16,9 @@ from tenure.cluster.client.link.request import Request
 from tenure.cluster.client.replies import Reply
 from tenure.cluster.platform.ports import Env
 from tenure.cluster.protocol.codes import Op, Status
+from tenure.cluster.protocol.maps import from_map
 from tenure.cluster.protocol.operations import BOOT_KEY_PREFIX
+from tenure.cluster.protocol.status import NodeStatus
 from tenure.core.runtime import logs
 from tenure.core.runtime.processes import ProcessMonitor
 
@@ -73,7 +75,7 @@ class ClusterIdRequest(Request):
         return (int(Op.STATUS),)
 
     def on_reply(self, reply: Reply, base: float) -> None:
-        self._witness.linked(bytes.fromhex(reply[1]["cluster_id"]))
+        self._witness.linked(bytes.fromhex(from_map(NodeStatus, reply[1]).cluster_id))
 
 
 class Witness(LinkListener):

@@ -12,9 +12,9 @@ import hashlib
 from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 
-from tenure.cluster.group.messages import Report
 from tenure.cluster.group.policy import Spare, best_spare
 from tenure.cluster.protocol.codec import pack
+from tenure.cluster.protocol.status import Report
 from tenure.core.errors import CoordinationError, Unavailable
 
 

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any, Literal, Protocol, TypeVar
 
 from tenure.cluster.protocol.limits import FORMAT_LEVEL
+from tenure.cluster.protocol.status import NodeStatus
 from tenure.core.errors import CoordinationError
 from tenure.core.runtime.address import Address
 from tenure.core.runtime.env import Timers
@@ -347,11 +348,7 @@ class ReplicatedLog(Protocol):
         ``settled`` is called as in ``change_members``.
         """
 
-    def status(self) -> dict[str, Any]:
-        """Return the node's Raft status: its term, role, leader, members, log indexes and quorum state.
-
-        Each member includes its match index and lag. ``caught_up`` becomes true once this node has applied all
-        committed entries, and then stays true. Without a majority, applying the entries that the node has is enough.
-        """
+    def status(self) -> NodeStatus:
+        """Return the node's Raft status: its term, role, leader, members, log indexes and quorum state."""
 
     def close(self) -> None: ...

@@ -10,6 +10,7 @@ from tenure.cluster._peer import FastPath
 from tenure.cluster.platform.compiled import Reference
 from tenure.cluster.platform.ports import Env, Hello, PeerNetwork, StateMachine
 from tenure.cluster.protocol.limits import FORMAT_LEVEL
+from tenure.cluster.protocol.status import MemberStatus, NodeStatus
 from tenure.cluster.raft import messages as m
 from tenure.cluster.raft import snapshots
 from tenure.cluster.raft.config import APPENDS_IN_FLIGHT_MAX, ENTRY_MAX_BYTES, RaftConfig
@@ -370,45 +371,37 @@ class RaftNode:
         """Return how long this node has not known a leader, at most since it started."""
         return self._runtime.clock() - self._leader_seen_at if self._started and self.leader is None else 0.0
 
-    def status(self) -> dict[str, Any]:
-        """Return this node's term, role, leader, members, log indexes and quorum state.
-
-        - A member's ``match_index``, ``lag`` and ``voter`` (whether it counts toward a majority) are None for peers
-          unless this node is the leader. The leader also lists nodes with the role "joining" or "leaving".
-        - A member's ``level`` is the highest format level that it can read, or None while it is disconnected.
-        - "caught_up" is true if, since it started, this node has applied everything that some leader knew to be
-          committed. Without a quorum it must also have applied its whole log, because the leader may have confirmed the
-          last entries to clients and then failed before sending the new commit index.
-        """
+    def status(self) -> NodeStatus:
+        """Return this node's term, role, leader, members, log indexes and quorum state."""
         config, members, leading = self._runtime.config, self._members, self.is_leader
         _, last = self._log.last
         applied = self._log.applied_index
         syncs, sync_s = self._log.journal.syncs
         role = {LEADER: "leader", CANDIDATE: "candidate"}.get(self._engine.role, "follower")
         counts = members.may_campaign()
-        listed: list[dict[str, Any]] = [
-            {
-                "node_id": self.node_id,
-                "role": role,
-                "match_index": last,
-                "lag": 0,
-                "connected": True,
-                "voter": counts,
-                "level": FORMAT_LEVEL,
-            }
+        listed = [
+            MemberStatus(
+                node_id=self.node_id,
+                role=role,
+                match_index=last,
+                lag=0,
+                connected=True,
+                voter=counts,
+                level=FORMAT_LEVEL,
+            )
         ]
         for peer in members.followers:
             why = members.others.get(peer.id)
             listed.append(
-                {
-                    "node_id": peer.id,
-                    "role": why or ("leader" if peer.id == self.leader else "follower"),
-                    "match_index": peer.match if leading else None,
-                    "lag": max(0, last - peer.match) if leading else None,
-                    "connected": peer.connected,
-                    "voter": (peer.voter and why is None) if leading else None,
-                    "level": peer.hello.level if peer.connected and peer.hello is not None else None,
-                }
+                MemberStatus(
+                    node_id=peer.id,
+                    role=why or ("leader" if peer.id == self.leader else "follower"),
+                    match_index=peer.match if leading else None,
+                    lag=max(0, last - peer.match) if leading else None,
+                    connected=peer.connected,
+                    voter=(peer.voter and why is None) if leading else None,
+                    level=peer.hello.level if peer.connected and peer.hello is not None else None,
+                )
             )
         since = self._runtime.clock() - config.election_max_s
         has_quorum = (
@@ -416,31 +409,31 @@ class RaftNode:
             if leading
             else self.leader is not None and self._elections.heard_at > since
         )
-        return {
-            "node_id": self.node_id,
-            "role": role,
-            "term": self.term,
-            "cluster_id": self._runtime.meta.cluster_id.hex() if members.joined else "",
-            "leader": self.leader,
-            "has_quorum": has_quorum,
-            "members": sorted(listed, key=lambda member: str(member["node_id"])),
-            "commit_index": self._log.commit_index,
-            "applied_index": applied,
-            "caught_up": 0 < self._log.caught_up_index <= applied and (has_quorum or applied >= last),
-            "first_index": self._log.first,
-            "last_index": last,
-            "snapshot_index": self._runtime.storage.snapshots.index,
-            "log_bytes": self._log.journal.size_bytes,
-            "syncs": syncs,
-            "sync_s": sync_s,
-            "snapshot_s": self._compaction.snapshot_s,
-            "pauses": self._pauses,
-            "pause_s": self._pause_s,
-            "election_min_ms": int(config.election_min_s * 1000),
-            "member": counts,
-            "voters": members.target,
-            "ephemeral": config.ephemeral,
-        }
+        return NodeStatus(
+            node_id=self.node_id,
+            role=role,
+            term=self.term,
+            cluster_id=self._runtime.meta.cluster_id.hex() if members.joined else "",
+            leader=self.leader,
+            has_quorum=has_quorum,
+            members=tuple(sorted(listed, key=lambda member: member.node_id)),
+            commit_index=self._log.commit_index,
+            applied_index=applied,
+            caught_up=0 < self._log.caught_up_index <= applied and (has_quorum or applied >= last),
+            first_index=self._log.first,
+            last_index=last,
+            snapshot_index=self._runtime.storage.snapshots.index,
+            log_bytes=self._log.journal.size_bytes,
+            syncs=syncs,
+            sync_s=sync_s,
+            snapshot_s=self._compaction.snapshot_s,
+            pauses=self._pauses,
+            pause_s=self._pause_s,
+            election_min_ms=int(config.election_min_s * 1000),
+            member=counts,
+            voters=members.target,
+            ephemeral=config.ephemeral,
+        )
 
 
 COMPILED: Final = Reference(

@@ -16,11 +16,11 @@ from tenure.cluster.client.census import explore
 from tenure.cluster.client.link.connector import Connector
 from tenure.cluster.client.link.direct import LINK_ERRORS, ask_nodes, call_node
 from tenure.cluster.group.forming import current_groups
-from tenure.cluster.group.messages import Report, report_of, voting_members
 from tenure.cluster.platform.ports import Env
 from tenure.cluster.platform.wakeup import sleep
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.protocol.limits import PREDECESSORS_MAX
+from tenure.cluster.protocol.status import NodeStatus, Report
 from tenure.core.errors import Indeterminate, Unavailable, UsageError
 
 STATUS_TIMEOUT_S: Final = 3.0
@@ -76,7 +76,7 @@ class Recovery:
         until = self._env.clock() + QUORUM_FADES_S
         while True:
             statuses = await explore(self._env, self._connector, "admin", addresses, STATUS_TIMEOUT_S)
-            leader = next((status["leader"] for status in statuses.values() if status["has_quorum"]), None)
+            leader = next((status.leader for status in statuses.values() if status.has_quorum), None)
             if leader is None:
                 break
             if self._env.clock() >= until:
@@ -85,18 +85,18 @@ class Recovery:
                     "see 'tenure status'; nothing was changed",
                 )
             await sleep(self._env, POLL_S)
-        reports = {address: report_of(status) for address, status in statuses.items()}
+        reports = {address: status.report for address, status in statuses.items()}
         distinct = {report.incarnation: (address, report) for address, report in reports.items()}
         # A node without data knows only the members in its settings.
         informed = [status for address, status in statuses.items() if reports[address].has_data] or statuses.values()
-        members = {member for status in informed for member in voting_members(status)}
+        members = {member for status in informed for member in status.voting_members}
         survivors = Survivors(dict(distinct.values()), tuple(sorted(members)))
         _check(survivors)
         return survivors
 
     async def run(
         self, survivors: Survivors, longest_ms: int, progress: Callable[[str], object]
-    ) -> tuple[str, dict[str, Any]]:
+    ) -> tuple[str, NodeStatus]:
         """Start a new group from the survivors, and return the address and the status of its leader.
 
         If no survivor has data, the new group is empty.
@@ -109,8 +109,8 @@ class Recovery:
         left = dict(survivors.reports)
         for address, report in leaving.items():
             await self._call(address, Op.LEAVE)
-            status = await self._await(address, "leave the old group", lambda status: status["left"])
-            left[address] = report_of(status)
+            status = await self._await(address, "leave the old group", lambda status: status.left)
+            left[address] = status.report
             progress(f"{report.address} has left the old group")
         source = Survivors(left, ()).source
         earlier = [each for one in left.values() for each in (*one.predecessors, one.cluster_id or one.wanted_id)]
@@ -118,19 +118,19 @@ class Recovery:
         progress(f"starting the new group from {left[source].address}")
         (cluster_id,) = await self._call(source, Op.RECOVER, longest_ms, not survivors.holders, predecessors)
         return source, await self._await(
-            source, "start the new group", lambda status: status["serving"] and status["cluster_id"] == cluster_id.hex()
+            source, "start the new group", lambda status: status.serving and status.cluster_id == cluster_id.hex()
         )
 
     async def add_back(self, leader: str, address: str) -> None:
         """Add a running replica to the new group, if that is static. Raises CoordinationError."""
-        cluster_id = (await self._await(leader, "lead", lambda status: status["serving"]))["cluster_id"]
+        cluster_id = (await self._await(leader, "lead", lambda status: status.serving)).cluster_id
 
-        def is_empty(status: dict[str, Any]) -> bool:
-            report = report_of(status)
+        def is_empty(status: NodeStatus) -> bool:
+            report = status.report
             return not report.has_data and report.cluster_id.hex() in ("", cluster_id)
 
         status = await self._await(address, "set its data aside", is_empty)
-        await self._call(leader, Op.MEMBER_ADD, status["node_id"], self._env.entropy(16))
+        await self._call(leader, Op.MEMBER_ADD, status.node_id, self._env.entropy(16))
 
     async def _call(self, address: str, *operation: Any) -> list[Any]:
         try:
@@ -143,11 +143,11 @@ class Recovery:
             raise replies.refusal(reply, "recover")
         return reply[1:]
 
-    async def _await(self, address: str, what: str, done: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
+    async def _await(self, address: str, what: str, done: Callable[[NodeStatus], bool]) -> NodeStatus:
         until = self._env.clock() + self._timeout_s
         while self._env.clock() < until:
             status = (await ask_nodes(self._env, self._connector, "admin", _NAME, [address], STATUS_TIMEOUT_S))[address]
-            if isinstance(status, dict) and done(status):
+            if isinstance(status, NodeStatus) and done(status):
                 return status
             await sleep(self._env, POLL_S)
         raise Indeterminate(f"the replica at {address} did not {what} within {self._timeout_s:g} s", _REPEAT_HINT)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from tenure.cluster.group.messages import voting_members
 from tenure.cluster.platform.wakeup import sleep
 from tenure.cluster.replica.replica import Replica
 from tenure.core.runtime import logs
@@ -25,7 +24,7 @@ async def report_absences(replica: Replica) -> None:
         if not raft.is_leader:
             missing.clear()
             continue
-        members = voting_members(raft.status())
+        members = raft.status().voting_members
         silent_s = {member: raft.silent_s(member) for member in members if member != raft.node_id}
         before, missing = missing, {member for member, seconds in silent_s.items() if seconds >= limit_s}
         for member in sorted(missing - before):

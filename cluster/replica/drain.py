@@ -19,8 +19,8 @@ import asyncio
 from dataclasses import dataclass
 from typing import Final
 
-from tenure.cluster.client.link.direct import LINK_ERRORS, DirectLink
-from tenure.cluster.group.messages import GroupView, report_of
+from tenure.cluster.client.link.direct import LINK_ERRORS, DirectLink, replica_status
+from tenure.cluster.group.messages import GroupView
 from tenure.cluster.platform.ports import Hello
 from tenure.cluster.platform.wakeup import sleep
 from tenure.cluster.protocol.codes import CLOSING_NODE_PREFIX, Op
@@ -172,9 +172,8 @@ class NodeDrain:
                 try:
                     if link is None or not link.is_open:
                         link = await DirectLink.open(self._env, connector, peer, hello)
-                    _, status = await link.call(RESPONSE_TIMEOUT_S, Op.STATUS)
-                    report = report_of(status)
-                    self._announced[peer] = _Announced(link, status["member"], report.closing)
+                    status = replica_status(await link.call(RESPONSE_TIMEOUT_S, Op.STATUS))
+                    self._announced[peer] = _Announced(link, status.member, status.report.closing)
                 except (*LINK_ERRORS, ValueError) as error:
                     logger.debug("node.announce_failed node=%s peer=%s reason=%s", node.address, peer, error)
                 await sleep(self._env, RETRY_S)

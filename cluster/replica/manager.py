@@ -12,12 +12,14 @@ from math import inf
 from typing import Any, Final
 
 from tenure.cluster.group import policy
-from tenure.cluster.group.messages import GroupView, Offer, read_message, voting_members
+from tenure.cluster.group.messages import GroupView, Offer
 from tenure.cluster.group.policy import PolicyInput, Spare, Voter, VoterChange
 from tenure.cluster.platform.ports import ChangeOutcome, Connection, Env
 from tenure.cluster.protocol.codec import unpack
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.protocol.limits import VOTER_COUNTS
+from tenure.cluster.protocol.maps import from_map, to_map
+from tenure.cluster.protocol.status import MemberStatus, NodeStatus
 from tenure.cluster.replica.node import Node
 from tenure.cluster.server import replies
 from tenure.cluster.server.context import TICK, Responder
@@ -35,11 +37,6 @@ RETRY_S: Final = 0.5
 """The pause after a step has failed."""
 PASS_OVER_S: Final = 30.0
 """A spare that failed to catch up is only chosen again after this long, unless there is no other."""
-
-_GROUP_FIELDS: Final = (
-    "cluster_id", "term", "leader", "has_quorum", "members", "voters", "commit_index", "cluster_time_ms",
-    "grants_in_ms", "format_level",
-)  # fmt: skip
 
 
 @dataclass(slots=True)
@@ -90,7 +87,7 @@ class Manager:
             respond(replies.bad_request("offering to vote requires the peer secret"))
             return
         try:
-            offer = read_message(Offer, unpack(operation[1]))
+            offer = from_map(Offer, unpack(operation[1]))
         except ValueError as error:
             respond(replies.bad_request(str(error)))
             return
@@ -104,23 +101,21 @@ class Manager:
 
     def list_replicas(self, connection: Connection, operation: list[Any], respond: Responder) -> None:
         status, now = self._server.status(), self._env.clock()
-        rows = {row["node_id"]: row for row in status["members"]}
+        rows = {row.node_id: row for row in status.members}
         for address, offered in self._offers.items():
-            if address not in rows and offered.is_current(now) and status["voters"]:
-                rows[address] = {
-                    "node_id": address, "role": "spare", "voter": False, "connected": True, "match_index": 0, "lag": 0,
-                    "level": offered.connection.hello.level,
-                }  # fmt: skip
-            if address in rows and status["voters"]:
-                rows[address]["zone"] = offered.offer.zone
-        members = [rows[address] for address in sorted(rows)]
-        respond(replies.encode(Status.OK, {**status, **self._server.details(), "members": members}))
+            if address not in rows and offered.is_current(now) and status.voters:
+                level = offered.connection.hello.level
+                rows[address] = MemberStatus(address, "spare", 0, 0, connected=True, voter=False, level=level)
+            if address in rows and status.voters:
+                rows[address] = rows[address]._replace(zone=offered.offer.zone)
+        members = tuple(rows[address] for address in sorted(rows))
+        respond(replies.encode(Status.OK, to_map(self._server.add_details(status)._replace(members=members))))
 
     def resize(self, connection: Connection, operation: list[Any], respond: Responder) -> None:
         voters = operation[1]
         if connection.hello.role != "admin":
             respond(replies.bad_request("changing the Raft group requires the admin role"))
-        elif not self._raft.status()["voters"]:
+        elif not self._raft.status().voters:
             respond(replies.refused("this Raft group is static", "use 'members add' or 'members remove'", again=False))
         elif voters not in VOTER_COUNTS:
             respond(replies.refused(f"a Raft group cannot have {voters} voters", "choose 3, 5 or 7", again=False))
@@ -134,8 +129,8 @@ class Manager:
 
     def change_members(self, connection: Connection, operation: list[Any], respond: Responder) -> None:
         status, hello, address = self._raft.status(), connection.hello, operation[1]
-        is_voter = address in voting_members(status)
-        if not status["voters"] or hello.role != "admin" or (operation[0] == Op.MEMBER_REMOVE and not is_voter):
+        is_voter = address in status.voting_members
+        if not status.voters or hello.role != "admin" or (operation[0] == Op.MEMBER_REMOVE and not is_voter):
             if reply := change_group(self._raft, hello.role, hello.node_id, operation, respond):
                 respond(reply)
         elif operation[0] == Op.MEMBER_ADD:
@@ -162,7 +157,7 @@ class Manager:
             self._step_down()
             return
         status, now = self._server.status(), self._env.clock()
-        members = voting_members(status)
+        members = status.voting_members
         # A member's last offer is kept, because it tells whether that member closed.
         self._offers = {
             address: offered
@@ -173,7 +168,7 @@ class Manager:
         spares = self._spares(status, current)
         group = PolicyInput(
             self._voters(status, members, current, now), self._without_failed(spares, now), self._raft.node_id,
-            now - self._began, status["voters"], self._replace_after_s,
+            now - self._began, status.voters, self._replace_after_s,
         )  # fmt: skip
         if group.target:
             self._settle_evictions(group)
@@ -190,12 +185,12 @@ class Manager:
             respond(replies.UNSURE)
         self._offers, self._evictions = {}, {}
 
-    def _spares(self, status: dict[str, Any], current: dict[str, Offer]) -> list[Spare]:
+    def _spares(self, status: NodeStatus, current: dict[str, Offer]) -> list[Spare]:
         return [
             Spare(address, offer.zone, offer.started_at)
             for address, offer in current.items()
             if offer.cluster_id and offer.closing_s < 0 and not offer.data_of and not offer.passive
-            if self._offers[address].connection.hello.level >= status["format_level"]
+            if self._offers[address].connection.hello.level >= status.format_level
             if not self._raft.involves(address)
         ]
 
@@ -204,7 +199,7 @@ class Manager:
         untried = [spare for spare in spares if spare.address not in self._failed_at]
         return untried or sorted(spares, key=lambda spare: self._failed_at[spare.address])[:1]
 
-    def _voters(self, status: dict[str, Any], members: list[str], current: dict[str, Offer], now: float) -> list[Voter]:
+    def _voters(self, status: NodeStatus, members: list[str], current: dict[str, Offer], now: float) -> list[Voter]:
         silent = self._silent_members(status, members, now)
         stranded = {offer.data_of for offer in current.values() if offer.passive and offer.closing_s < 0}
         voters = []
@@ -221,20 +216,20 @@ class Manager:
             )  # fmt: skip
         return voters
 
-    def _silent_members(self, status: dict[str, Any], members: list[str], now: float) -> dict[str, float]:
+    def _silent_members(self, status: NodeStatus, members: list[str], now: float) -> dict[str, float]:
         """Return the seconds since each member that does not keep up last did.
 
         Responding is not enough, because a node with a full or hanging disk does that too.
         """
         silent, before, self._progress = {}, self._progress, {}
-        for row in status["members"]:
-            address = row["node_id"]
+        for row in status.members:
+            address = row.node_id
             if address in members and address != self._raft.node_id:
                 heard_at = now - self._raft.silent_s(address)
                 progress = self._progress[address] = before.get(address) or _Progress(heard_at)
-                if row["voter"] and row["match_index"] >= progress.next_index:
-                    progress.kept_up_at, progress.next_index = heard_at, status["commit_index"]
-                if not (row["voter"] and row["connected"]) or now - progress.kept_up_at > self._silence_s:
+                if row.voter and (row.match_index or 0) >= progress.next_index:
+                    progress.kept_up_at, progress.next_index = heard_at, status.commit_index
+                if not (row.voter and row.connected) or now - progress.kept_up_at > self._silence_s:
                     silent[address] = now - progress.kept_up_at
         return silent
 
@@ -248,7 +243,7 @@ class Manager:
                 text, hint = f"there is no spare to replace {address}", "start another replica, and try again"
                 self._evictions.pop(address)(replies.refused(text, hint, again=True))
 
-    def _act(self, group: PolicyInput, status: dict[str, Any], current: dict[str, Offer]) -> None:
+    def _act(self, group: PolicyInput, status: NodeStatus, current: dict[str, Offer]) -> None:
         if self._step is not None:
             self._cancel_if_withdrawn(self._step, status, current)
             return
@@ -266,10 +261,10 @@ class Manager:
         else:
             self._raft.change_members(step.action == "add", step.address, self._env.entropy(16), settled, step.replaces)
 
-    def _cancel_if_withdrawn(self, step: VoterChange, status: dict[str, Any], current: dict[str, Offer]) -> None:
+    def _cancel_if_withdrawn(self, step: VoterChange, status: NodeStatus, current: dict[str, Offer]) -> None:
         """Stop waiting for a spare that is closing or gone, because it blocks all other changes."""
         offer = current.get(step.address)
-        connected = any(row["node_id"] == step.address and row["connected"] for row in status["members"])
+        connected = any(row.node_id == step.address and row.connected for row in status.members)
         if step.action == "add" and (not connected if offer is None else offer.closing_s >= 0):
             self._raft.cancel_change(f"{step.address} no longer offers to vote")
 
@@ -293,7 +288,7 @@ class Manager:
                     zone,
                 )
 
-    def _answer(self, group: PolicyInput, status: dict[str, Any], current: dict[str, Offer]) -> None:
+    def _answer(self, group: PolicyInput, status: NodeStatus, current: dict[str, Offer]) -> None:
         unsettled = group.leading_s < policy.SETTLE_S
         can_replace = bool(group.spares) or any(voter.stranded for voter in group.voters)
         in_progress = self._step is not None or 0 < group.target < len(group.voters)
@@ -302,7 +297,7 @@ class Manager:
         changing = in_progress or (can_replace and group.target > sum(healthy))
         has_successor = any(voter.is_staying for voter in group.voters)
         staying = sum(offer.closing_s < 0 for offer in current.values())
-        shared = {field: status[field] for field in _GROUP_FIELDS}
+        shared = status.group
         for address, offered in self._offers.items():
             respond, offered.respond = offered.respond, None
             if respond is not None:
@@ -311,7 +306,7 @@ class Manager:
                     shared, self._is_removed(address, offered.offer, group), changing,
                     in_progress or unsettled or movable, staying,
                 )  # fmt: skip
-                respond(replies.encode(Status.OK, tuple(view)))
+                respond(replies.encode(Status.OK, to_map(view)))
 
     def _is_removed(self, address: str, offer: Offer, group: PolicyInput) -> bool:
         """Return whether the group no longer counts on the data that the replica at ``address`` holds."""

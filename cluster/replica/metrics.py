@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, Final
+from typing import Final
 
+from tenure.cluster.protocol.status import NodeStatus
 from tenure.core.holder_metrics import Holder, holder_lines, labels, metric_lines
 
 GAUGES: Final[Mapping[str, tuple[str, str]]] = {
@@ -26,7 +27,7 @@ GAUGES: Final[Mapping[str, tuple[str, str]]] = {
     "certificate_expiry_timestamp_seconds": ("certificate_expires_at", "Time at which the TLS certificate expires."),
     "certificate_expiring": ("certificate_expiring", "1 if the TLS certificate is about to expire, or has expired."),
 }
-"""Maps each metric name, without its prefix, to its key in the node's status and its help text."""
+"""Maps each metric name, without its prefix, to its attribute of the node's status and its help text."""
 
 COUNTERS: Final[Mapping[str, tuple[str, str]]] = {
     "journal_syncs_total": ("syncs", "Number of times that log entries were written and synced to disk."),
@@ -41,20 +42,19 @@ MEMBER_GAUGES: Final[Mapping[str, tuple[str, str]]] = {
 }
 
 
-def text(status: Mapping[str, Any], holders: Mapping[str, Sequence[Holder]], now: float) -> str:
+def text(status: NodeStatus, holders: Mapping[str, Sequence[Holder]], now: float) -> str:
     """Format the metrics from a node's STATUS reply and the holders of the selected lease names."""
     return "\n".join([*_lines(status), *holder_lines(holders, now), ""])
 
 
-def _lines(status: Mapping[str, Any]) -> Iterator[str]:
-    values = {**status, "is_leader": status["role"] == "leader"}
+def _lines(status: NodeStatus) -> Iterator[str]:
     for kind, metrics in (("gauge", GAUGES), ("counter", COUNTERS)):
         for metric, (key, help_text) in metrics.items():
-            yield from metric_lines(metric, kind, help_text, {"": values.get(key)})
+            yield from metric_lines(metric, kind, help_text, {"": getattr(status, key)})
     for metric, (key, help_text) in MEMBER_GAUGES.items():
-        members = {labels(member=each["node_id"]): each[key] for each in status["members"]}
+        members = {labels(member=each.node_id): getattr(each, key) for each in status.members}
         yield from metric_lines(metric, "gauge", help_text, members)
-    refused = {labels(limit=limit): count for limit, count in status["refused"].items()}
+    refused = {labels(limit=limit): count for limit, count in status.refused.items()}
     yield from metric_lines(
         "refused_total", "counter", "Number of requests rejected because a limit was reached.", refused
     )

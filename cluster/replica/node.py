@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Any
 
 from tenure.cluster.config import NodeConfig
 from tenure.cluster.net import NodeNetwork, memory_pair
 from tenure.cluster.net.tls import Credentials
 from tenure.cluster.platform import machine
 from tenure.cluster.platform.ports import Connection, Env, Hello, Welcome
-from tenure.cluster.protocol.codes import VOTING_ROLES
+from tenure.cluster.protocol.status import NodeStatus
 from tenure.cluster.replica import metrics
 from tenure.cluster.server.holders import Holders
 from tenure.cluster.server.server import Server
@@ -128,9 +127,9 @@ class Node:
     def problem(self) -> CoordinationError | None:
         """Return None if this node votes and knows a leader that serves clients. Otherwise return the reason."""
         status = self.raft.status()
-        if status["leader"] is None or (self.raft.is_leader and not self.server.batcher.serving):
+        if status.leader is None or (self.raft.is_leader and not self.server.batcher.serving):
             return self._no_leader()
-        if status["member"] and status["caught_up"] and self.server.table.cluster_id:
+        if status.member and status.caught_up and self.server.table.cluster_id:
             return None
         return Unavailable("the node is catching up with the Raft leader", "it votes once it has all the data")
 
@@ -172,11 +171,7 @@ class Node:
 
     def voters(self) -> dict[str, bool]:
         """Return the voting members, including this node, and whether each is connected."""
-        return {
-            member["node_id"]: member["connected"]
-            for member in self.raft.status()["members"]
-            if member["role"] in VOTING_ROLES
-        }
+        return {member.node_id: member.connected for member in self.raft.status().members if member.is_member}
 
     def warn_if_needed_for_majority(self) -> None:
         """Log a warning if the group loses its majority when this node stops."""
@@ -203,21 +198,21 @@ class Node:
 
     def metrics(self) -> str:
         """Return this node's metrics in the Prometheus text format."""
-        status = {**self.server.status(), "disk_free_bytes": self._disk_free}
+        status = self.server.status()._replace(disk_free_bytes=self._disk_free)
         return metrics.text(status, self._holders.read(), self._env.wall())
 
-    def details(self) -> dict[str, Any]:
-        """Return the facts that the health check needs in addition to the status."""
+    def add_details(self, status: NodeStatus) -> NodeStatus:
+        """Fill in the facts that only the health check needs."""
         raft, now = self.raft, self._env.clock()
         followers = [member for member in self.voters() if member != self.address] if raft.is_leader else []
-        return {
-            "silent_ms": {member: int(raft.silent_s(member) * 1000) for member in followers},
-            "leaderless_ms": int(raft.leaderless_s() * 1000),
-            "replace_after_ms": int(self._config.replace_after_s * 1000),
-            "delayed_ms": 0 if self.delayed_since is None else int((now - self.delayed_since) * 1000),
-            "disk_free_bytes": self._disk_free,
-            "disk_total_bytes": self._disk_total,
-        }
+        return status._replace(
+            silent_ms={member: int(raft.silent_s(member) * 1000) for member in followers},
+            leaderless_ms=int(raft.leaderless_s() * 1000),
+            replace_after_ms=int(self._config.replace_after_s * 1000),
+            delayed_ms=0 if self.delayed_since is None else int((now - self.delayed_since) * 1000),
+            disk_free_bytes=self._disk_free,
+            disk_total_bytes=self._disk_total,
+        )
 
     def watch_disk(self) -> None:
         """Keep measuring the free space. That is done in the background, so that a hung disk cannot block the node."""

@@ -14,12 +14,13 @@ from dataclasses import replace
 from typing import Any, Final
 
 from tenure.cluster.config import ANY_HOSTS, NodeConfig
-from tenure.cluster.group.messages import GroupView, Offer, Report, voting_members
+from tenure.cluster.group.messages import GroupView, Offer
 from tenure.cluster.net.metrics_page import MetricsPage
 from tenure.cluster.net.tls import Credentials
 from tenure.cluster.platform import machine
 from tenure.cluster.platform.ports import Env
 from tenure.cluster.platform.wakeup import sleep
+from tenure.cluster.protocol.status import MemberStatus, NodeStatus, Report
 from tenure.cluster.replica.history import VoterHistory
 from tenure.cluster.replica.manager import manage
 from tenure.cluster.replica.node import Node
@@ -37,10 +38,10 @@ VIEW_EXPIRY_S: Final = 2.5
 """How long the leader's last reply counts as current."""
 
 
-def _out_of_date(row: dict[str, Any]) -> dict[str, Any]:
+def _out_of_date(row: MemberStatus) -> MemberStatus:
     """Return a member's row from the leader's last reply, without what may have changed since."""
-    role = "follower" if row["role"] == "leader" else row["role"]
-    return {**row, "role": role, "connected": False, "match_index": None, "lag": None}
+    role = "follower" if row.role == "leader" else row.role
+    return row._replace(role=role, connected=False, match_index=None, lag=None)
 
 
 class Replica:
@@ -146,7 +147,7 @@ class Replica:
         learn = node.server.on_cluster_id
         node.server.on_cluster_id = lambda cluster_id: self._learned(learn, cluster_id)
         node.server.complete_status, node.server.predecessors = self._complete_status, meta.predecessors
-        node.server.details = lambda: self._details(node)
+        node.server.add_details = lambda status: self._add_details(node, status)
         node.raft.on_members(lambda members: self._members_changed(node, members))
         manage(self.env, node, self.config.replace_after_s, 2 * self.config.election_max_s)
         self.processes.publish(address=part.address if self.is_placed else "")
@@ -336,13 +337,13 @@ class Replica:
             self._history.note(view.members, self.env.wall())
         if self.node is not None:
             follows_raft = view is None or (self.address in view.members and not self.is_passive)
-            self.node.server.redirect_to("" if view is None or follows_raft else view.status["leader"])
+            self.node.server.redirect_to("" if view is None or follows_raft else view.status.leader or "")
             if view is not None:
                 self.node.server.members_changed(view.members)
 
     def known_members(self) -> list[str]:
         """Return the members according to the leader's last reply, however old, and this node's own log."""
-        own = voting_members(self.node.raft.status()) if self.node is not None and self.meta.joined else []
+        own = self.node.raft.status().voting_members if self.node is not None and self.meta.joined else []
         return list(dict.fromkeys([*(self._view.members if self._view is not None else ()), *own]))
 
     def offer(self) -> Offer:
@@ -366,29 +367,28 @@ class Replica:
             self.closing_since is not None, self.config.cluster_id,
         )  # fmt: skip
 
-    def _complete_status(self, status: dict[str, Any]) -> dict[str, Any]:
+    def _complete_status(self, status: NodeStatus) -> NodeStatus:
         """Add this replica's report to its node's status. A node that is no member describes the group, not itself."""
         view, role = self._view, "spare" if self.is_managed else "client"
-        if self.is_passive or not (status["member"] or (view is not None and self.address in view.members)):
+        if self.is_passive or not (status.member or (view is not None and self.address in view.members)):
             if view is not None:
-                status.update(view.status, role=role, has_quorum=self.view is not None)
-                if not status["has_quorum"]:
-                    status.update(leader=None, members=[_out_of_date(row) for row in status["members"]])
+                status = status._replace(**view.status._asdict())._replace(role=role, has_quorum=self.view is not None)
+                if not status.has_quorum:
+                    status = status._replace(leader=None, members=tuple(map(_out_of_date, status.members)))
             elif self.is_passive or (self.is_managed and not self.founders):
-                status.update(role=role, members=[], cluster_id=self.meta.cluster_id.hex())
-        problem = None if status["has_quorum"] else self._problem()
-        return {
-            **status,
-            "replica": tuple(self.report()),
-            "left": self.is_passive and self.meta.standing == "left",
-            "problem": "" if problem is None else str(problem),
-            "second_group": self.second_group,
-        }
+                status = status._replace(role=role, members=(), cluster_id=self.meta.cluster_id.hex())
+        problem = None if status.has_quorum else self._problem()
+        return status._replace(
+            report=self.report(),
+            left=self.is_passive and self.meta.standing == "left",
+            problem="" if problem is None else str(problem),
+            second_group=self.second_group,
+        )
 
-    def _details(self, node: Node) -> dict[str, Any]:
+    def _add_details(self, node: Node, status: NodeStatus) -> NodeStatus:
         # The list of replicas lets a recovery find all survivors from any of them.
         replicas = [*self.known_members(), *self.discovered, *self.config.peers]
-        return {**node.details(), "replicas": replicas, "changes": list(self._history.changes)}
+        return node.add_details(status)._replace(replicas=tuple(replicas), changes=tuple(self._history.changes))
 
     def _metrics(self) -> str:
         assert self._last_node is not None

@@ -34,7 +34,7 @@ def serve_recovery(replica: Replica, node: Node) -> None:
         async with recovering:
             if replica.node is not node:
                 respond(replies.CLOSING)
-            elif node.server.status()["has_quorum"] and node.raft.leader is not None:
+            elif node.server.status().has_quorum and node.raft.leader is not None:
                 respond(replies.refused("the Raft group has a quorum", "it needs no recovery", again=False))
             elif operation[0] == Op.LEAVE:
                 _leave(replica, respond)

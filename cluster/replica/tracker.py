@@ -14,12 +14,13 @@ from tenure.cluster.client.link.connector import TcpConnector
 from tenure.cluster.client.link.direct import LINK_ERRORS, DirectLink, NodeAnswers, ask_nodes
 from tenure.cluster.group import forming
 from tenure.cluster.group.forming import FormingDecision, Survey
-from tenure.cluster.group.messages import GroupView, read_message, report_of
+from tenure.cluster.group.messages import GroupView
 from tenure.cluster.net.discovery import Discovery
 from tenure.cluster.platform.ports import Connection, Env, Hello, Welcome
 from tenure.cluster.platform.wakeup import Wakeup, sleep
 from tenure.cluster.protocol.codec import pack
 from tenure.cluster.protocol.codes import Op, Status
+from tenure.cluster.protocol.maps import from_map, to_map
 from tenure.cluster.replica.absences import report_absences
 from tenure.cluster.replica.node import Node
 from tenure.cluster.replica.replica import Replica
@@ -169,22 +170,19 @@ class Tracker:
         replica = self._replica
         answers: NodeAnswers = await ask_nodes(
             self._env, self._connector, "replica", replica.address, addresses, RESPONSE_TIMEOUT_S,
-            lambda status: until_led and status["has_quorum"] and status["cluster_id"],
+            lambda status: until_led and status.has_quorum and bool(status.cluster_id),
         )  # fmt: skip
         await replica.running()
         reports, errors, led = {}, {}, set()
         for address, answer in answers.items():
-            try:
-                if isinstance(answer, Exception):
-                    raise answer
-                report = reports[address] = report_of(answer)
-            except Exception as error:
-                errors[address] = error
+            if isinstance(answer, Exception):
+                errors[address] = answer
                 continue
-            if answer["has_quorum"]:
+            report = reports[address] = answer.report
+            if answer.has_quorum:
                 led.add(report.cluster_id)
                 if not self._leader and replica.meta.cluster_id in (b"", report.cluster_id):
-                    self._leader = answer["leader"] or ""
+                    self._leader = answer.leader or ""
                     self._offer_due.wake()
         return Survey(listed, reports, errors, led)
 
@@ -330,7 +328,7 @@ class Tracker:
     def _raft_leader(self) -> str:
         """Return the leader if this replica's own node is in contact with it."""
         status = None if self._replica.node is None else self._replica.node.raft.status()
-        return status["leader"] or "" if status is not None and status["has_quorum"] else ""
+        return status.leader or "" if status is not None and status.has_quorum else ""
 
     async def _search(self) -> str:
         replica = self._replica
@@ -351,11 +349,11 @@ class Tracker:
                     return
                 offer = replica.offer()
                 with _talking():
-                    reply = await link.call(RESPONSE_TIMEOUT_S, Op.OFFER, pack(tuple(offer)))
+                    reply = await link.call(RESPONSE_TIMEOUT_S, Op.OFFER, pack(to_map(offer)))
                     if reply[0] != Status.OK:
                         self._leader = reply[1] if reply[0] == Status.NOT_LEADER else ""
                         return
-                    view = read_message(GroupView, reply[1])
+                    view = from_map(GroupView, reply[1])
                 if replica.node is node:
                     # Until the leader knows that this replica is closing, it cannot say whether to wait.
                     self._accept(view if offer.closing_s >= 0 else view._replace(handing_over=True))
@@ -369,19 +367,19 @@ class Tracker:
             replica.set_view(None)
 
     def _accept(self, view: GroupView) -> None:
-        replica, config, voters = self._replica, self._replica.config, view.status["voters"]
+        replica, config, voters = self._replica, self._replica.config, view.status.voters
         replica.set_view(view)
         self._wait(None)
         self._report_difference(view, 0 if config.discover is None else config.voters)
-        known: dict[str, Any] = {"cluster_id": bytes.fromhex(view.status["cluster_id"]), "voters": voters}
+        known: dict[str, Any] = {"cluster_id": bytes.fromhex(view.status.cluster_id), "voters": voters}
         # A deposed leader may not know that this replica is being added.
-        if view.removed and view.status["term"] >= replica.meta.term:
+        if view.removed and view.status.term >= replica.meta.term:
             replica.become_spare(**known)
         elif voters and not replica.meta.voters and not replica.has_data:
             replica.update(**known)
 
     def _report_difference(self, view: GroupView, wanted: int) -> None:
-        address, voters = self._replica.address, view.status["voters"]
+        address, voters = self._replica.address, view.status.voters
         if wanted != voters and self._is_first(f"voters {voters}"):
             kinds = [f"managed with {count} voters" if count else "static" for count in (voters, wanted)]
             logger.warning(

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
 from tenure.cluster.platform.ports import Content, Env
-from tenure.cluster.protocol.codes import VOTING_ROLES, Status
+from tenure.cluster.protocol.codes import Status
 from tenure.cluster.protocol.limits import BACKUP_PIECE_BYTES
+from tenure.cluster.protocol.status import NodeStatus
 from tenure.cluster.recovery.backup import ID_BYTES, Backup, encode
 from tenure.cluster.server import replies
 from tenure.core.runtime import logs
@@ -29,15 +30,21 @@ class Backups:
 
     Args:
         freeze: captures the state and returns a function that serializes it. That function can run in any thread.
-        describe: returns ``RaftNode.status()`` plus ``last_write_ms``, as estimated by ``restores.last_write_ms``.
+        describe: returns the status of the log.
+        last_write_ms: returns the estimate of ``restores.last_write_ms``.
     """
 
     def __init__(
-        self, env: Env, freeze: Callable[[], Callable[[], Content]], describe: Callable[[], dict[str, Any]]
+        self,
+        env: Env,
+        freeze: Callable[[], Callable[[], Content]],
+        describe: Callable[[], NodeStatus],
+        last_write_ms: Callable[[], int],
     ) -> None:
         self._env = env
         self._freeze = freeze
         self._describe = describe
+        self._last_write_ms = last_write_ms
         self._id = b""
         self._data: bytes | None = None
         self._timer: Timer | None = None
@@ -55,11 +62,11 @@ class Backups:
 
     def _create(self, reply: Reply) -> None:
         status = self._describe()
-        if not status["caught_up"]:
+        if not status.caught_up:
             # The state may be incomplete, because recent leases and the longest lease duration may still be in log
             # entries that have not been applied.
             text = (
-                f"node {status['node_id']} does not know yet which of its log entries are committed, "
+                f"node {status.node_id} does not know yet which of its log entries are committed, "
                 "so its state may be out of date"
             )
             hint = (
@@ -73,10 +80,7 @@ class Backups:
         frozen = self._freeze()
         self._id = backup_id = self._env.entropy(ID_BYTES)
         self._data, self._waiting = None, reply
-        # Exclude nodes that are joining or leaving.
-        members = tuple(
-            sorted(str(member["node_id"]) for member in status["members"] if member["role"] in VOTING_ROLES)
-        )
+        members = tuple(sorted(status.voting_members))
         encoded: list[bytes] = []
 
         def work() -> None:
@@ -85,9 +89,9 @@ class Backups:
                     Backup(
                         backup_id,
                         made_ms,
-                        status["node_id"],
-                        status["applied_index"],
-                        status["term"],
+                        status.node_id,
+                        status.applied_index,
+                        status.term,
                         members,
                         frozen()[:],
                     )
@@ -95,9 +99,9 @@ class Backups:
             )
 
         made_ms = int(self._env.wall() * 1000)
-        if not status["has_quorum"]:
+        if not status.has_quorum:
             # The other nodes may have accepted newer writes, so date the backup by this node's last write.
-            made_ms = min(made_ms, status["last_write_ms"])
+            made_ms = min(made_ms, self._last_write_ms())
         self._env.on_work_thread(work, lambda error: self._on_created(encoded, error))
 
     def _on_created(self, encoded: list[bytes], error: BaseException | None) -> None:

@@ -10,6 +10,7 @@ from tenure.cluster._table import LeaseTable
 from tenure.cluster.platform.ports import Connection, Env, ReplicatedLog
 from tenure.cluster.protocol.codec import pack, unpack
 from tenure.cluster.protocol.codes import Op, Push
+from tenure.cluster.protocol.status import NodeStatus
 from tenure.cluster.server import replies
 from tenure.cluster.server.batcher import Batcher
 from tenure.cluster.server.cluster_time import ClusterClock
@@ -37,7 +38,7 @@ class ServerContext(ABC):
         refused: the number of requests rejected as overloaded, by the name of the limit.
         handlers: additional request handlers by operation code, with which a replica manages its group.
         redirect: on a node that does not vote, the leader to which clients are sent.
-        details: returns the fields of STATUS that only operators and the health check need.
+        add_details: fills in the fields of STATUS that only operators and the health check need.
     """
 
     log: ReplicatedLog
@@ -53,10 +54,10 @@ class ServerContext(ABC):
         self.refused: dict[str, int] = {}
         self.handlers: dict[int, Callable[[Connection, list[Any], Responder], None]] = {}
         self.redirect = ""
-        self.details: Callable[[], dict[str, Any]] = lambda: {"replicas": []}
+        self.add_details: Callable[[NodeStatus], NodeStatus] = lambda status: status
 
     @abstractmethod
-    def status(self) -> dict[str, Any]:
+    def status(self) -> NodeStatus:
         """Return the response to a STATUS request."""
 
     def owns_session(self, client_id: bytes, session: int) -> bool | None:

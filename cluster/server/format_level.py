@@ -32,7 +32,7 @@ class LevelRaiser:
             return
         self._timer = context.env.call_later(CHECK_S, self.check)
         # Assume that a disconnected member only supports the current level, because it may restart with any version.
-        common = min(member["level"] or level for member in context.log.status()["members"])
+        common = min(member.level or level for member in context.log.status().members)
         if common > level:
             context.batcher.submit(pack([int(Op.RAISE_LEVEL), common]), self._answered)
 

@@ -19,6 +19,7 @@ from tenure.cluster.protocol.limits import (
     WAITERS_LISTED_MAX,
     WAITERS_SHOWN_MAX,
 )
+from tenure.cluster.protocol.maps import to_map
 from tenure.cluster.protocol.operations import ARGUMENTS, arguments_of
 from tenure.cluster.server import replies
 from tenure.cluster.server.backups import Backups
@@ -114,8 +115,10 @@ class RequestHandler(RequestHandlerFields):
             return replies.OK
         if code == Op.STATUS:
             # The details grow with the group, so they are not sent to the spares, which all ask during an election.
-            details = {} if client.connection.hello.role == "replica" else context.details()
-            return replies.encode(Status.OK, {**context.status(), **details})
+            status = context.status()
+            if client.connection.hello.role != "replica":
+                status = context.add_details(status)
+            return replies.encode(Status.OK, to_map(status))
         if code == Op.BACKUP:
             return self._backup(client, rid, *arguments)
         if code == Op.NODE_ENDED:
@@ -133,7 +136,7 @@ class RequestHandler(RequestHandlerFields):
         if code in context.handlers or code == Op.OFFER or code == Op.RESIZE:
             return self._delegate(client, rid, operation)
         if code == Op.MEMBERS or code == Op.REPLICAS:
-            return replies.encode(Status.OK, context.status())
+            return replies.encode(Status.OK, to_map(context.status()))
         if code == Op.STATE:
             name, consistent = arguments
             if not consistent:

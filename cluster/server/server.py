@@ -15,6 +15,7 @@ from tenure.cluster.protocol.codec import pack, unpack
 from tenure.cluster.protocol.codes import Event, Op, Push, Status
 from tenure.cluster.protocol.limits import FORMAT_LEVEL
 from tenure.cluster.protocol.operations import ID_BYTES
+from tenure.cluster.protocol.status import NodeStatus
 from tenure.cluster.recovery import restores
 from tenure.cluster.server import events as event_limits
 from tenure.cluster.server import replies
@@ -60,7 +61,7 @@ class Server(ServerFields, ServerContext):
         self._closed = False
         self._members_push = b""
         self.predecessors: Sequence[bytes] = ()
-        self.complete_status: Callable[[dict[str, Any]], dict[str, Any]] = lambda status: status
+        self.complete_status: Callable[[NodeStatus], NodeStatus] = lambda status: status
         self.host_info: Callable[[], dict[str, Any]] = dict
         self._knows_cluster = False
         self.on_cluster_id: Callable[[bytes], None] = lambda cluster_id: None
@@ -74,9 +75,7 @@ class Server(ServerFields, ServerContext):
         self.waits = WaitHandler(self)
         self.watches = WatchHandler(self.env, self.events, self.reply)
         self.record_watches = WatchHandler(self.env, self.record_changes, self.reply)
-        self.backups = Backups(
-            self.env, self.freeze, lambda: {**log.status(), "last_write_ms": restores.last_write_ms(self.table)}
-        )
+        self.backups = Backups(self.env, self.freeze, log.status, lambda: restores.last_write_ms(self.table))
         self.requests = RequestHandler(self, self.waits, self.watches, self.record_watches, self.backups)
         self.connections.on_frame = self.requests.on_frame
         self.connections.on_gone = self._connection_gone
@@ -179,7 +178,7 @@ class Server(ServerFields, ServerContext):
         """
         status = self.log.status()
         # Allow for the leader's no-op entry, which is not a batch.
-        applied = status["last_index"] <= status["applied_index"] + 1
+        applied = status.last_index <= status.applied_index + 1
         return int((self.env.wall() - (self.cluster_clock.idle_s() if applied else 0.0)) * 1000)
 
     def _open(self, epoch: int) -> None:
@@ -341,33 +340,32 @@ class Server(ServerFields, ServerContext):
             leader=self.redirect or self.log.leader or "",
         )
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> NodeStatus:
         """Return the status of the log and of this node's table. After a restart, the table may lag behind the log."""
         status = self.log.status()
         now_ms = self.cluster_clock.reached() if self.log.leader is not None else self.table.time_ms
-        own = {
-            **status,
-            "cluster_id": self.table.cluster_id.hex() or status.get("cluster_id", ""),
-            "cluster_time_ms": self.table.time_ms,
-            "epoch": self.table.epoch,
-            "format_level": self.table.level,
-            "serving": self.batcher.serving,
-            "grants_in_ms": max(0, self.table.grants_from - now_ms),
-            "leases": self.table.lease_count,
-            "sessions": self.table.session_count,
-            "records": self.table.record_count,
-            "record_bytes": self.table.record_bytes,
-            "restores": [
-                [int(loss.since * 1000), int(loss.until * 1000), loss.first_version]
+        own = status._replace(
+            cluster_id=self.table.cluster_id.hex() or status.cluster_id,
+            cluster_time_ms=self.table.time_ms,
+            epoch=self.table.epoch,
+            format_level=self.table.level,
+            serving=self.batcher.serving,
+            grants_in_ms=max(0, self.table.grants_from - now_ms),
+            leases=self.table.lease_count,
+            sessions=self.table.session_count,
+            records=self.table.record_count,
+            record_bytes=self.table.record_bytes,
+            restores=tuple(
+                (int(loss.since * 1000), int(loss.until * 1000), loss.first_version)
                 for loss in restores.read(self.table).losses
-            ],
-            "waiters": self.waits.queues.count,
-            "watchers": len(self.watches) + len(self.record_watches),
-            "clients": len(self.connections),
-            "refused": self.refused,
-            "wall_ms": int(self.env.wall() * 1000),
+            ),
+            waiters=self.waits.queues.count,
+            watchers=len(self.watches) + len(self.record_watches),
+            clients=len(self.connections),
+            refused=self.refused,
+            wall_ms=int(self.env.wall() * 1000),
             **self.host_info(),
-        }
+        )
         return self.complete_status(own)
 
     def close(self) -> None:

@@ -11,32 +11,32 @@ import pytest
 import tenure
 import tenure.types
 from tenure.cli.group.checks import CHECKS, GroupState
-from tenure.cluster.group.messages import Report
+from tenure.cluster.protocol.status import NodeStatus, Report
 from tests.cli.support_cli import WITHIN_S
 from tests.cli.support_cli import tenure as command
 from tests.support import eventually
 from tests.support.nodes import NodeGroup
 
-HEALTHY: dict[str, Any] = {
-    "has_quorum": True,
-    "cluster_id": "ab",
-    "machine": "",
-    "syncs": 1000,
-    "sync_s": 2.0,
-    "election_min_ms": 300,
-    "clock_ahead_s": 0.0,
-    "descriptors_max": 11_000,
-    "memory_bytes": 4 << 30,
-    "tls": True,
-    "replica": tuple(Report(has_data=True)),
-}
+HEALTHY = NodeStatus(
+    has_quorum=True,
+    cluster_id="ab",
+    machine="",
+    syncs=1000,
+    sync_s=2.0,
+    election_min_ms=300,
+    clock_ahead_s=0.0,
+    descriptors_max=11_000,
+    memory_bytes=4 << 30,
+    tls=True,
+    report=Report(has_data=True),
+)
 ADDRESSES = ["10.0.0.1:7101", "10.0.0.2:7101", "10.0.0.3:7101"]
 
 
 def found(changes: dict[str, Any], members: list[str] = ADDRESSES) -> list[tuple[str, str]]:
     """Return the findings for a healthy group after applying ``changes`` to its last node."""
     nodes = dict.fromkeys(members, HEALTHY)
-    nodes[members[-1]] = {**HEALTHY, **changes}
+    nodes[members[-1]] = HEALTHY._replace(**changes)
     return [(finding.severity, finding.text) for check in CHECKS for finding in check(GroupState(members, nodes, []))]
 
 

@@ -138,6 +138,6 @@ def test_node_beside_busy_threads_names_the_option(
             parser = make_parser("status", actions_of("status")[""], "tenure")
             options = parser.finish(parser.parse_args(["--connect", address, "--timeout", str(WITHIN_S)]))
             # The figure covers only the latest window, and one as short as this can have a median below the limit.
-            eventually(lambda: census_of(options).answers[address]["delay_ms"] > 0, WITHIN_S)
+            eventually(lambda: census_of(options).answers[address].delay_ms > 0, WITHIN_S)
         finally:
             done.set()

@@ -12,7 +12,7 @@ from typing import Any
 
 from tenure.cluster._table import LeaseTable
 from tenure.cluster.client.election.candidates import encoded
-from tenure.cluster.group.messages import GroupView, Offer, Report
+from tenure.cluster.group.messages import GroupView, Offer
 from tenure.cluster.local import LocalNode
 from tenure.cluster.net.handshake import AcceptorHandshake, DialerHandshake
 from tenure.cluster.net.secrets import Secrets
@@ -22,6 +22,7 @@ from tenure.cluster.protocol import codes, limits
 from tenure.cluster.protocol.codec import pack
 from tenure.cluster.protocol.codes import Op
 from tenure.cluster.protocol.operations import ARGUMENTS, FIELDS
+from tenure.cluster.protocol.status import Report
 from tenure.cluster.raft import formats, messages
 from tenure.cluster.recovery import backup
 from tenure.cluster.storage import journal_format, open_storage

@@ -10,6 +10,8 @@ from tenure.cluster.client.link.connector import Connector
 from tenure.cluster.platform.ports import Connection, Env, Hello
 from tenure.cluster.protocol.codec import frame, pack, unpack
 from tenure.cluster.protocol.codes import Op
+from tenure.cluster.protocol.maps import from_map
+from tenure.cluster.protocol.status import NodeStatus
 from tenure.core.errors import CoordinationError
 
 LINK_ERRORS: Final = (OSError, asyncio.TimeoutError, CoordinationError)
@@ -17,7 +19,7 @@ LINK_ERRORS: Final = (OSError, asyncio.TimeoutError, CoordinationError)
 
 _LENGTH_BYTES: Final = 4
 
-NodeAnswers = dict[str, dict[str, Any] | Exception]
+NodeAnswers = dict[str, NodeStatus | Exception]
 """The STATUS reply of each address, or the reason why there is none."""
 
 
@@ -99,6 +101,15 @@ async def call_node(
         link.close()
 
 
+def replica_status(reply: list[Any]) -> NodeStatus:
+    """Decode a replica's reply to STATUS. Raises ValueError if it is malformed, or lacks the replica's report."""
+    _, fields = reply
+    status = from_map(NodeStatus, fields)
+    if not status.report.address:
+        raise ValueError("the node is still starting")
+    return status
+
+
 async def ask_nodes(
     env: Env,
     connector: Connector,
@@ -106,23 +117,20 @@ async def ask_nodes(
     name: str,
     addresses: Iterable[str],
     timeout_s: float,
-    enough: Callable[[dict[str, Any]], bool] = lambda status: False,
+    enough: Callable[[NodeStatus], bool] = lambda status: False,
 ) -> NodeAnswers:
-    """Ask several nodes for their status at once. An answer for which ``enough`` is true ends the wait for the others.
-
-    Each status gets an extra key, ``clock_ahead_s``: the seconds by which the node's wall clock is ahead of this one.
-    """
+    """Ask several nodes for their status at once. An answer for which ``enough`` is true ends the wait for the rest."""
     answers: NodeAnswers = {}
     wanted = list(dict.fromkeys(addresses))
     finished = asyncio.Event()
 
     async def ask(address: str) -> None:
         try:
-            _, status = await call_node(env, connector, role, name, address, timeout_s, Op.STATUS)
-            answers[address] = {**status, "clock_ahead_s": status["wall_ms"] / 1000 - env.wall()}
+            status = replica_status(await call_node(env, connector, role, name, address, timeout_s, Op.STATUS))
+            answers[address] = status._replace(clock_ahead_s=status.wall_ms / 1000 - env.wall())
             if enough(status):
                 finished.set()
-        except (*LINK_ERRORS, ValueError, TypeError, KeyError) as error:
+        except (*LINK_ERRORS, ValueError) as error:
             answers[address] = error
         if len(answers) == len(wanted):
             finished.set()

@@ -11,6 +11,8 @@ import pytest
 import tenure
 import tenure.errors
 from tenure.cluster.protocol.codes import Op, Status
+from tenure.cluster.protocol.maps import from_map
+from tenure.cluster.protocol.status import NodeStatus
 from tests.cluster.faults.support_frame_client import REFUSALS, FrameClient, acquire, wait_for
 from tests.cluster.faults.support_group import (
     ELECTION_S,
@@ -130,7 +132,7 @@ def _answers_without_a_majority(group: LinkedGroup) -> list[list[Any]]:
     with FrameClient(old, 1) as holder, FrameClient(old, 2) as waiter, FrameClient(old, 3) as asking:
         assert holder.ask(acquire("remembered", b"h"))[0][0] == Status.OK
         waits = waiter.send(wait_for(60_000, acquire("remembered", b"w")))
-        eventually(lambda: _status(waiter)["waiters"] == 1, 20.0, "a client is waiting")
+        eventually(lambda: _status(waiter).waiters == 1, 20.0, "a client is waiting")
         answered = [answer[0] for answer in asking.ask(*READ_REQUESTS)]
         assert answered == [Status.HELD, Status.HELD, Status.OK, Status.OK, Status.OK]
         group.links.isolate(old.address)
@@ -139,7 +141,7 @@ def _answers_without_a_majority(group: LinkedGroup) -> list[list[Any]]:
         while True:
             numbers = asking.send(*READ_REQUESTS)
             # Requests on one connection are handled in order, so a leader here was also the leader for those above.
-            if _status(asking)["role"] != "leader":
+            if _status(asking).role != "leader":
                 break
             asked += numbers
             _status(waiter)
@@ -147,9 +149,8 @@ def _answers_without_a_majority(group: LinkedGroup) -> list[list[Any]]:
         return [asking.answer(number) for number in asked] + [waiter.answer(number) for number in waits if asked]
 
 
-def _status(asking: FrameClient) -> dict[str, Any]:
-    found: dict[str, Any] = asking.ask([int(Op.STATUS)])[0][1]
-    return found
+def _status(asking: FrameClient) -> NodeStatus:
+    return from_map(NodeStatus, asking.ask([int(Op.STATUS)])[0][1])
 
 
 @pytest.mark.shows("E3")

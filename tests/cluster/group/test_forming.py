@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from tenure.cluster.group.forming import FormingDecision, Survey, decide
-from tenure.cluster.group.messages import Report
+from tenure.cluster.protocol.status import Report
 
 pytestmark = pytest.mark.quick
 

@@ -14,6 +14,7 @@ from tenure.cluster.client.operations import Operation, nothing
 from tenure.cluster.group.messages import Offer
 from tenure.cluster.protocol.codec import pack
 from tenure.cluster.protocol.codes import Op
+from tenure.cluster.protocol.maps import to_map
 from tenure.cluster.storage import meta
 from tests.cluster.group.support import WITHIN_S, Fleet
 from tests.support import eventually
@@ -92,7 +93,7 @@ def test_client_secret_grants_no_vote(fleet: Fleet) -> None:
         fleet.start(secret="the secret of the clients", ready_timeout=4)
     client = raft_of(fleet.running[first])
     with pytest.raises(tenure.CoordinationError, match="requires the peer secret"):
-        client.run(client.request(Operation("offer", (int(Op.OFFER), pack(tuple(Offer()))), nothing), WITHIN_S))
+        client.run(client.request(Operation("offer", (int(Op.OFFER), pack(to_map(Offer()))), nothing), WITHIN_S))
 
 
 def test_wildcard_listener_advertises_the_listed_address(fleet: Fleet) -> None:

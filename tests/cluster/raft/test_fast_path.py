@@ -66,7 +66,7 @@ def messages_handled_in_python(world: World) -> int:
             for follower in "BC":
                 world.deliver_all("A", follower)
                 world.deliver_all(follower, "A")
-    assert world["A"].raft.status()["commit_index"] == world["A"].last
+    assert world["A"].raft.status().commit_index == world["A"].last
     return decode.call_count
 
 

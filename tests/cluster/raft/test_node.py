@@ -331,36 +331,36 @@ def test_status_reports_members_and_lag() -> None:
     w.propose("A", "x0")
     w.heartbeat("A", "B")
     status = w["A"].raft.status()
-    assert (status["role"], status["leader"], status["has_quorum"]) == ("leader", "A", True)
-    assert [(m["node_id"], m["lag"], m["connected"]) for m in status["members"]] == [
+    assert (status.role, status.leader, status.has_quorum) == ("leader", "A", True)
+    assert [(m.node_id, m.lag, m.connected) for m in status.members] == [
         ("A", 0, True),
         ("B", 0, True),
         ("C", 1, False),
     ]
-    assert w["B"].raft.status()["members"][0]["lag"] is None
-    assert w["B"].raft.status()["commit_index"] == status["commit_index"]
+    assert w["B"].raft.status().members[0].lag is None
+    assert w["B"].raft.status().commit_index == status.commit_index
 
 
 def test_status_reports_whether_node_caught_up_since_start() -> None:
     w = World("ABC")
-    assert not w["A"].raft.status()["caught_up"]
+    assert not w["A"].raft.status().caught_up
     w.form("A")
     w.propose("A", "x0")
     w.heartbeat("A", "BC")
-    assert all(w[name].raft.status()["caught_up"] for name in "ABC")
+    assert all(w[name].raft.status().caught_up for name in "ABC")
     for name in "ABC":
         w.kill(name)
     for name in "ABC":
         w.restart(name)
-    assert not w["B"].raft.status()["caught_up"], "x0 is in the log but not known to be committed"
+    assert not w["B"].raft.status().caught_up, "x0 is in the log but not known to be committed"
     w.link("A", "B")
     w.elect("A", "B", silent_once_elected=True)
     w.deliver_all("A", "B")
-    assert not w["B"].raft.status()["caught_up"], "the new leader has not committed an entry yet either"
+    assert not w["B"].raft.status().caught_up, "the new leader has not committed an entry yet either"
     w.heartbeat("A", "B")
-    assert all(w[name].raft.status()["caught_up"] for name in "AB")
+    assert all(w[name].raft.status().caught_up for name in "AB")
     w.isolate("B")
-    assert w["B"].raft.status()["caught_up"], "the flag stays set even if the node lags later"
+    assert w["B"].raft.status().caught_up, "the flag stays set even if the node lags later"
 
 
 def test_long_log_is_applied_in_slices(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -372,8 +372,8 @@ def test_removed_node_with_old_directory_does_not_campaign() -> None:
     w.kill("C")
     w.restart("C")
     w["C"].raft._elections.campaign()
-    assert w["C"].raft.status()["role"] == "follower"
-    assert not w["C"].raft.status()["member"]
+    assert w["C"].raft.status().role == "follower"
+    assert not w["C"].raft.status().member
 
 
 def move(w: World, old: str, new: str, configured_peers: str) -> None:

@@ -149,8 +149,8 @@ def test_chunks_of_two_snapshots_are_never_mixed(caplog: pytest.LogCaptureFixtur
     assert commands(mixed["C"].machine) == commands(mixed["B"].machine)
     loaded = s05_transfer_is_broken_off(without("chunk_order", "reject_bad_snapshot"))
     status = loaded["B"].raft.status()
-    acknowledged = next(member for member in status["members"] if member["node_id"] == "C")
-    assert acknowledged["match_index"] > 0, "the leader assumes that C is up to date"
+    acknowledged = next(member for member in status.members if member.node_id == "C")
+    assert acknowledged.match_index, "the leader assumes that C is up to date"
     assert commands(loaded["C"].machine) != commands(loaded["B"].machine)
 
 

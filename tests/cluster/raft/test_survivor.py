@@ -22,7 +22,7 @@ def test_survivor_that_missed_last_commit_is_not_caught_up() -> None:
         w.kill(name)
     w.tick("B", 2.0)
     assert not w["B"].machine.commands
-    assert not w["B"].raft.status()["caught_up"]
+    assert not w["B"].raft.status().caught_up
 
 
 def test_survivor_of_idle_group_is_caught_up() -> None:
@@ -33,4 +33,4 @@ def test_survivor_of_idle_group_is_caught_up() -> None:
     for name in "CA":
         w.kill(name)
     w.tick("B", 2.0)
-    assert w["B"].raft.status()["caught_up"]
+    assert w["B"].raft.status().caught_up

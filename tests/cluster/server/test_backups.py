@@ -18,6 +18,7 @@ from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.protocol.codec import unpack
 from tenure.cluster.protocol.codes import Status
 from tenure.cluster.protocol.limits import BACKUP_PIECE_BYTES
+from tenure.cluster.protocol.status import MemberStatus, NodeStatus
 from tenure.cluster.recovery.backup import decode, describe, new_group_state
 from tenure.cluster.server import backups as backups_module
 from tenure.cluster.server.backups import Backups
@@ -29,18 +30,18 @@ from tests.support import eventually
 
 pytestmark = pytest.mark.quick
 
-NODE_STATUS = {
-    "has_quorum": True,
-    "node_id": "n1",
-    "applied_index": 7,
-    "caught_up": True,
-    "term": 2,
-    "members": [
-        {"node_id": "n2", "role": "follower"},
-        {"node_id": "n1", "role": "leader"},
-        {"node_id": "one that joins", "role": "joining node"},
-    ],
-}
+NODE_STATUS = NodeStatus(
+    has_quorum=True,
+    node_id="n1",
+    applied_index=7,
+    caught_up=True,
+    term=2,
+    members=(
+        MemberStatus(node_id="n2", role="follower"),
+        MemberStatus(node_id="n1", role="leader"),
+        MemberStatus(node_id="one that joins", role="joining node"),
+    ),
+)
 
 
 def with_node(role: str) -> tuple[Coordinator, LocalNode]:
@@ -96,7 +97,7 @@ async def get_chunk(backups: Backups, backup_id: bytes, offset: int) -> list[Any
 
 def test_second_backup_is_rejected_until_first_is_idle(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(env: RealEnv) -> None:
-        backups = Backups(env, lambda: lambda: b"state", lambda: NODE_STATUS)
+        backups = Backups(env, lambda: lambda: b"state", lambda: NODE_STATUS, lambda: 0)
         first = asyncio.ensure_future(get_chunk(backups, b"", 0))
         await asyncio.sleep(0)
         assert await get_chunk(backups, b"", 0) == [Status.OVERLOADED, "BACKUPS_MAX"], (
@@ -123,7 +124,7 @@ def test_node_that_is_not_caught_up_refuses_backup() -> None:
     """Such a backup could miss recent leases, so a group restored from it would not wait for their holders."""
 
     async def scenario(env: RealEnv) -> None:
-        backups = Backups(env, lambda: lambda: b"state", lambda: {**NODE_STATUS, "caught_up": False})
+        backups = Backups(env, lambda: lambda: b"state", lambda: NODE_STATUS._replace(caught_up=False), lambda: 0)
         status, text, hint, again = await get_chunk(backups, b"", 0)
         assert (status, again) == (Status.REFUSED, True)
         assert "n1" in text
@@ -140,7 +141,7 @@ def test_failed_backup_is_reported_and_can_be_retried() -> None:
         raise MemoryError
 
     async def scenario(env: RealEnv) -> None:
-        backups = Backups(env, lambda: states[-1], lambda: NODE_STATUS)
+        backups = Backups(env, lambda: states[-1], lambda: NODE_STATUS, lambda: 0)
         states.append(no_memory)
         assert (await get_chunk(backups, b"", 0))[0] == Status.OVERLOADED
         states.pop()
@@ -162,7 +163,7 @@ def test_slow_backup_survives_expiry_of_previous_backup(monkeypatch: pytest.Monk
     states: list[Callable[[], bytes]] = [slow, lambda: b"state"]
 
     async def scenario(env: RealEnv) -> None:
-        backups = Backups(env, states.pop, lambda: NODE_STATUS)
+        backups = Backups(env, states.pop, lambda: NODE_STATUS, lambda: 0)
         first = await get_chunk(backups, b"", 0)
         second = asyncio.ensure_future(get_chunk(backups, b"", 0))
         env.call_later(0.4, over.set)
@@ -176,7 +177,7 @@ def test_slow_backup_survives_expiry_of_previous_backup(monkeypatch: pytest.Monk
 
 def test_pending_backup_request_gets_reply_on_close() -> None:
     async def scenario(env: RealEnv) -> None:
-        backups = Backups(env, lambda: lambda: b"state", lambda: NODE_STATUS)
+        backups = Backups(env, lambda: lambda: b"state", lambda: NODE_STATUS, lambda: 0)
         waiting = asyncio.ensure_future(get_chunk(backups, b"", 0))
         await asyncio.sleep(0)
         backups.close()
@@ -214,7 +215,7 @@ def test_idle_follower_reports_end_of_grace_period() -> None:
         node.log.leader = "another"
         loop.call_soon_threadsafe(server.role_changed, False, node.log.term + 1, "another")
         eventually(lambda: not server.cluster_clock.leading, 30.0, "the node is a follower")
-        eventually(lambda: server.status()["grants_in_ms"] == 0, 30.0, "the grace period has ended")
+        eventually(lambda: server.status().grants_in_ms == 0, 30.0, "the grace period has ended")
 
 
 def restored(lease_time: float) -> tuple[Coordinator, LocalNode]:

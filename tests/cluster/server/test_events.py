@@ -131,14 +131,14 @@ def test_watch_returns_matching_events_without_gaps() -> None:
         assert (first, [row[1:5] for row in rows]) == (last + 1, [[1, b"job", 0, token]])
         (rid,) = watcher.send(watch(seen, b"job"))
         await turns()
-        assert (rid in watcher.answers, node.server.status()["watchers"]) == (False, 1)
+        assert (rid in watcher.answers, node.server.status().watchers) == (False, 1)
         await holder.ask(acquire(b"h" * 16, name=b"nothing of interest"[:7]))
         await turns()
         assert rid not in watcher.answers
         await holder.ask(release(b"h" * 16, token))
         _, first, _, rows = await answered(watcher, rid)
         assert (first > seen, [row[1:3] for row in rows]) == (True, [[Event.RELEASED, b"job"]])
-        assert node.server.status()["watchers"] == 0
+        assert node.server.status().watchers == 0
 
     run_on_node(scenario)
 
@@ -307,7 +307,7 @@ def test_canceled_and_disconnected_watches_are_removed() -> None:
         assert (await answered(watcher, one), two in watcher.answers) == ([Status.CANCELLED], False)
         watcher.connection.close("gone")
         await turns()
-        assert node.server.status()["watchers"] == 0
+        assert node.server.status().watchers == 0
 
     run_on_node(scenario)
 
@@ -321,11 +321,11 @@ def test_number_of_watchers_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
         last = (await watcher.ask(watch(None)))[2]
         watcher.send(*(watch(last, watch_id=bytes([number]) * 16) for number in range(3)))
         assert await watcher.ask(watch(last)) == [Status.OVERLOADED, "WATCHERS_MAX"]
-        assert node.server.status()["refused"] == {"WATCHERS_MAX": 1}
+        assert node.server.status().refused == {"WATCHERS_MAX": 1}
         await watcher.ask([int(Op.CANCEL), bytes([1]) * 16])
         (rid,) = watcher.send(watch(last))
         await turns()
-        assert (rid in watcher.answers, node.server.status()["watchers"]) == (False, 3)
+        assert (rid in watcher.answers, node.server.status().watchers) == (False, 3)
 
     run_on_node(scenario)
 

@@ -122,10 +122,10 @@ def test_old_node_stops_instead_of_diverging() -> None:
     whole = s16_old_node_gets_new_format(UNMODIFIED)
     assert table(whole, "A").snapshot() == table(whole, "B").snapshot()
     assert "upgrade tenure on this node" in fatal_error(whole, "C")
-    assert whole["C"].raft.status()["applied_index"] < whole["B"].raft.status()["applied_index"]
+    assert whole["C"].raft.status().applied_index < whole["B"].raft.status().applied_index
     passed = s16_old_node_gets_new_format(SKIPS_UNKNOWN_FORMAT)
     assert not passed["C"].fatal
-    assert len({passed[name].raft.status()["applied_index"] for name in "ABC"}) == 1
+    assert len({passed[name].raft.status().applied_index for name in "ABC"}) == 1
     assert table(passed, "A").snapshot() == table(passed, "B").snapshot() != table(passed, "C").snapshot()
 
 

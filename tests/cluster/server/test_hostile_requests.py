@@ -18,6 +18,7 @@ from tenure.cluster.protocol.limits import (
     OUTPUT_BUFFER_MAX_BYTES,
     PAGES_QUEUED_MAX,
 )
+from tenure.cluster.protocol.status import NodeStatus
 from tests.cluster.server.test_retries import run_on_node, turns
 
 pytestmark = pytest.mark.quick
@@ -174,10 +175,10 @@ def test_requests_are_dropped_once_connection_overflows(
         asked = 0
         status = node.server.status
 
-        def large_status() -> dict[str, Any]:
+        def large_status() -> NodeStatus:
             nonlocal asked
             asked += 1
-            return {**status(), "filling": b"x" * OUTPUT_BUFFER_MAX_BYTES}
+            return status()._replace(problem="x" * OUTPUT_BUFFER_MAX_BYTES)
 
         monkeypatch.setattr(node.server, "status", large_status)
         deaf = await RawClient().open(node, b"D" * 16)

@@ -13,6 +13,7 @@ import pytest
 from tenure.cluster.local import LocalNode
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.protocol.limits import BATCH_MAX_OPS
+from tenure.cluster.protocol.status import NodeStatus
 from tenure.cluster.server.wait_queues import QueuedAcquire
 from tests.cluster.server.test_hostile_requests import RawClient, acquire
 from tests.cluster.server.test_retries import hold_back, run_on_node, turns
@@ -67,7 +68,7 @@ def test_clients_share_one_time_slice_round_robin(
         asked = 0
         status = node.server.status
 
-        def counted() -> dict[str, Any]:
+        def counted() -> NodeStatus:
             nonlocal asked
             asked += 1
             return status()

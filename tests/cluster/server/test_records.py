@@ -29,7 +29,7 @@ def get(key: bytes = b"key") -> list[object]:
 
 
 def committed(node: LocalNode) -> int:
-    index: int = node.log.status()["commit_index"]
+    index: int = node.log.status().commit_index
     return index
 
 

@@ -51,8 +51,8 @@ def _backup(node: SimNode) -> Backup:
     """Return the backup that ``snapshot save`` would take from this node."""
     assert node.node is not None
     status, state = node.node.raft.status(), node.node.server.freeze()()[:]
-    members = tuple(member["node_id"] for member in status["members"])
-    return Backup(node.host.rng.randbytes(16), 0, node.name, status["applied_index"], status["term"], members, state)
+    members = tuple(member.node_id for member in status.members)
+    return Backup(node.host.rng.randbytes(16), 0, node.name, status.applied_index, status.term, members, state)
 
 
 def _replace(world: World, backup: Backup) -> None:

@@ -113,7 +113,7 @@ class World(SimWorld):
             self.observer.agrees(node.name, server.table.snapshot(), server.events)
 
     def _settled(self) -> bool:
-        applied = {node.node.raft.status()["applied_index"] for node in self.nodes if node.node is not None}
+        applied = {node.node.raft.status().applied_index for node in self.nodes if node.node is not None}
         all_there = all(node.up and node.member for node in self.nodes)
         return (
             all_there and len(applied) == 1 and max(applied) >= self.observer.last_index and self.leader() is not None
@@ -122,7 +122,9 @@ class World(SimWorld):
     def _where(self) -> dict[str, Any]:
         fields = ("role", "term", "leader", "commit_index", "applied_index", "last_index", "member")
         return {
-            node.name: {field: node.node.raft.status()[field] for field in fields} if node.node is not None else "down"
+            node.name: {field: getattr(node.node.raft.status(), field) for field in fields}
+            if node.node is not None
+            else "down"
             for node in self.nodes
         }
 

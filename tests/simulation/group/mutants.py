@@ -234,7 +234,7 @@ def _least_advanced(own: recover.Survivors) -> str:
 @contextmanager
 def _quorum_ignored() -> Iterator[None]:
     """Hide the quorum from the command and from the survivors, once the command has started."""
-    hide = _result(Server, "status", lambda status, _: {**status, "has_quorum": False})
+    hide = _result(Server, "status", lambda status, _: status._replace(has_quorum=False))
     with ExitStack() as stack:
 
         def started(*_: object) -> None:

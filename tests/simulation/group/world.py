@@ -150,8 +150,8 @@ class World(SimWorld):
 
     def voting(self) -> tuple[str, ...]:
         """Return the members that count toward the leader's majority now."""
-        rows = [] if (leader := self.leader()) is None else leader.raft.status()["members"]
-        return tuple(row["node_id"] for row in rows if row["voter"] and row["connected"])
+        rows = [] if (leader := self.leader()) is None else leader.raft.status().members
+        return tuple(row.node_id for row in rows if row.voter and row.connected)
 
     def is_whole(self) -> bool:
         """Return whether the group has its number of voters, and all of them are running and voting."""

@@ -36,7 +36,7 @@ class Changes(World):
         """
         furthest = max(
             (node for node in self.nodes.values() if node.alive and node.name not in self.outside),
-            key=lambda node: int(node.raft.status()["applied_index"]),
+            key=lambda node: int(node.raft.status().applied_index),
         )
         if name in furthest.raft._members.lists[0].names:
             self.checker.fail("WronglyRemoved", f"{name} stopped with {self[name].fatal}, but {furthest.name} lists it")

@@ -340,8 +340,8 @@ class Simulation(Faults):
         if not all(node.alive for node in members):
             return False
         target = leaders[0].raft.status()
-        return target["commit_index"] == target["last_index"] and all(
-            node.raft.status()["applied_index"] == target["last_index"] and node.storage.meta.joined for node in members
+        return target.commit_index == target.last_index and all(
+            node.raft.status().applied_index == target.last_index and node.storage.meta.joined for node in members
         )
 
     def describe(self, name: str) -> str:
@@ -350,7 +350,7 @@ class Simulation(Faults):
             return f"{name} dead"
         status = node.raft.status()
         fields = ("role", "term", "leader", "member", "commit_index", "last_index", "snapshot_index")
-        shown = " ".join(f"{field}={status[field]}" for field in fields)
+        shown = " ".join(f"{field}={getattr(status, field)}" for field in fields)
         return f"{name} {','.join(node.raft._members.names)} {shown} to={''.join(node.net.links)}"
 
     def run(self) -> None:
@@ -370,5 +370,5 @@ class Simulation(Faults):
             return
         self.check_logs()
         for node in self.members():
-            self.checker.check_state(node.name, node.raft.status()["applied_index"], node.machine.commands)
+            self.checker.check_state(node.name, node.raft.status().applied_index, node.machine.commands)
             self.checker.check_kept(node.name, node.machine.commands)

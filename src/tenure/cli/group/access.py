@@ -68,7 +68,7 @@ def open_at(args: argparse.Namespace, census: Census, *, admin: bool = False) ->
     from tenure._coordinator import Coordinator
     from tenure.cluster.client.connect import open_client
 
-    members = [address for address in census.given if census.nodes.get(address, {}).get("member")]
+    members = [address for address in census.given if address in census.nodes and census.nodes[address].member]
     connector = _connector(args)
     connector.endpoints, connector.discovery = list(dict.fromkeys([census.source, *members])), None
     return Coordinator(open_client(connector, timeout=args.timeout, role="admin" if admin else "client"))

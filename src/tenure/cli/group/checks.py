@@ -6,11 +6,10 @@ import argparse
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from tenure.cli.findings import CLOCK_SKEW_MAX_S, Finding
 from tenure.cli.group.access import census_of, open_at
-from tenure.cluster.group.messages import report_of, voting_members
 from tenure.cluster.group.policy import dominant_zone
 from tenure.cluster.protocol.limits import (
     CLIENTS_INPUT_MAX_BYTES,
@@ -18,6 +17,7 @@ from tenure.cluster.protocol.limits import (
     CONNECTIONS_MAX,
     VOTER_COUNTS,
 )
+from tenure.cluster.protocol.status import NodeStatus
 from tenure.core.runtime.address import Address
 
 if TYPE_CHECKING:
@@ -44,10 +44,10 @@ class GroupState:
     """
 
     members: Sequence[str]
-    nodes: Mapping[str, Mapping[str, Any]]
+    nodes: Mapping[str, NodeStatus]
     leases: Sequence[LeaseInfo]
     voters: int = 0
-    others: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    others: Mapping[str, NodeStatus] = field(default_factory=dict)
 
 
 def examine(args: argparse.Namespace) -> list[Finding]:
@@ -58,14 +58,14 @@ def examine(args: argparse.Namespace) -> list[Finding]:
 def _gather(args: argparse.Namespace) -> GroupState:
     census = census_of(args)
     leases: list[LeaseInfo] = []
-    if census.group["has_quorum"]:
+    if census.group.has_quorum:
         with open_at(args, census) as coordinator:
             leases = list(coordinator.leases())
             replicas = [member.node_id for member in coordinator.members.list()]
         if set(replicas) - census.answers.keys():
             census = census_of(args, also=replicas)
-    members = voting_members(census.group)
-    found = {node["node_id"]: node for node in census.nodes.values()}
+    members = census.group.voting_members
+    found = {node.node_id: node for node in census.nodes.values()}
     nodes = {address: found.pop(address) for address in members if address in found}
     return GroupState(members, nodes, leases, census.voters, found)
 
@@ -99,7 +99,7 @@ def _kind(voters: int) -> str:
 
 def _settings(state: GroupState) -> Iterator[Finding]:
     for address, node in {**state.nodes, **state.others}.items():
-        if (wanted := report_of(node).wanted_voters) != state.voters:
+        if (wanted := node.report.wanted_voters) != state.voters:
             text = f"{address} is configured for {_kind(wanted)}, but follows {_kind(state.voters)}"
             options = f"--discover and --voters {state.voters}" if state.voters else "--peers"
             yield Finding("warning", text, f"start it with {options}, like the other replicas")
@@ -109,7 +109,7 @@ def _settings(state: GroupState) -> Iterator[Finding]:
 
 
 def _zones(state: GroupState) -> Iterator[Finding]:
-    zones = [report_of(state.nodes[address]).zone if address in state.nodes else "" for address in state.members]
+    zones = [state.nodes[address].report.zone if address in state.nodes else "" for address in state.members]
     if state.voters and (zone := dominant_zone(zones)):
         text = f"a majority of the voters is in the zone {zone}, so the group loses its quorum if that fails"
         remedy = "spread the replicas (by default, a zone is a machine), and move a vote with 'tenure members remove'"
@@ -122,7 +122,7 @@ def _machines(state: GroupState) -> Iterator[Finding]:
         return
     by_machine = defaultdict(list)
     for address, node in state.nodes.items():
-        by_machine[node["machine"] or address].append(address)
+        by_machine[node.machine or address].append(address)
     for addresses in by_machine.values():
         if len(addresses) > 1:
             text = f"{', '.join(addresses[:-1])} and {addresses[-1]} run on the same machine, so they can fail together"
@@ -131,11 +131,11 @@ def _machines(state: GroupState) -> Iterator[Finding]:
 
 def _disks(state: GroupState) -> Iterator[Finding]:
     for address, node in state.nodes.items():
-        sync_ms = 1000 * node["sync_s"] / max(1, node["syncs"])
-        if sync_ms > node["election_min_ms"] / 3:
+        sync_ms = 1000 * node.sync_s / max(1, node.syncs)
+        if sync_ms > node.election_min_ms / 3:
             text = (
                 f"a disk write on {address} takes {sync_ms:.0f} ms, which is too slow for an election timeout of "
-                f"{node['election_min_ms']} ms"
+                f"{node.election_min_ms} ms"
             )
             yield Finding(
                 "warning", text, "use a faster disk (--data-dir), or a longer --election-timeout on every node"
@@ -143,7 +143,7 @@ def _disks(state: GroupState) -> Iterator[Finding]:
 
 
 def _clocks(state: GroupState) -> Iterator[Finding]:
-    clocks = sorted((node["clock_ahead_s"], address) for address, node in state.nodes.items())
+    clocks = sorted((node.clock_ahead_s, address) for address, node in state.nodes.items())
     if clocks and clocks[-1][0] - clocks[0][0] > CLOCK_SKEW_MAX_S:
         apart = f"the clock of {clocks[-1][1]} is {clocks[-1][0] - clocks[0][0]:.1f} s ahead of {clocks[0][1]}"
         yield Finding(
@@ -155,9 +155,9 @@ def _clocks(state: GroupState) -> Iterator[Finding]:
 
 def _limits(state: GroupState) -> Iterator[Finding]:
     for address, node in state.nodes.items():
-        if 0 < node["descriptors_max"] < CONNECTIONS_MAX:
+        if 0 < node.descriptors_max < CONNECTIONS_MAX:
             text = (
-                f"node {address} is limited to {node['descriptors_max']} file descriptors, but accepts up to "
+                f"node {address} is limited to {node.descriptors_max} file descriptors, but accepts up to "
                 f"{CONNECTIONS_MAX} clients"
             )
             yield Finding(
@@ -165,9 +165,9 @@ def _limits(state: GroupState) -> Iterator[Finding]:
                 text,
                 f"ulimit -n {2 * CONNECTIONS_MAX}, or LimitNOFILE={2 * CONNECTIONS_MAX} in its systemd unit",
             )
-        if node["memory_bytes"] < MEMORY_MIN_BYTES:
+        if node.memory_bytes < MEMORY_MIN_BYTES:
             text = (
-                f"node {address} has {node['memory_bytes'] >> 20} MiB of memory, but may need "
+                f"node {address} has {node.memory_bytes >> 20} MiB of memory, but may need "
                 f"{MEMORY_MIN_BYTES >> 20} MiB under load"
             )
             yield Finding("warning", text, "give its machine or container more memory")
@@ -175,7 +175,7 @@ def _limits(state: GroupState) -> Iterator[Finding]:
 
 def _exposed(state: GroupState) -> Iterator[Finding]:
     for address, node in state.nodes.items():
-        if not node["tls"] and not Address.parse(address).is_loopback:
+        if not node.tls and not Address.parse(address).is_loopback:
             text = (
                 f"node {address} is exposed to the network without TLS, so an attacker on that network can read and "
                 "modify leases and records"
@@ -184,7 +184,7 @@ def _exposed(state: GroupState) -> Iterator[Finding]:
 
 
 def _short_leases(state: GroupState) -> Iterator[Finding]:
-    timeout_s = max((node["election_min_ms"] for node in state.nodes.values()), default=0) * 2 / 1000
+    timeout_s = max((node.election_min_ms for node in state.nodes.values()), default=0) * 2 / 1000
     short = [lease for lease in state.leases if lease.lease_time < LEASE_TIMEOUTS_MIN * timeout_s]
     if short:
         text = (

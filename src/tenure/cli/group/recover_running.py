@@ -81,14 +81,14 @@ async def _recover(
     recovery: Recovery, survivors: Survivors, longest_ms: int, say: Callable[[str, str], None]
 ) -> dict[str, Any]:
     leader, status = await recovery.run(survivors, longest_ms, lambda text: say("progress", text))
-    wait_s = status["grants_in_ms"] / 1000
-    say("cluster id", f"{status['cluster_id']} (new; --cluster-id also accepts the old one)")
+    wait_s = status.grants_in_ms / 1000
+    say("cluster id", f"{status.cluster_id} (new; --cluster-id also accepts the old one)")
     say("first grant", f"in {duration(wait_s)}, because earlier holders may run until then" if wait_s else "now")
-    result = {"source": status["node_id"], "cluster_id": status["cluster_id"], "wait": wait_s}
-    if status["voters"]:
-        say("next", f"keep at least {status['voters']} replicas running; they join the new group by themselves")
+    result = {"source": status.node_id, "cluster_id": status.cluster_id, "wait": wait_s}
+    if status.voters:
+        say("next", f"keep at least {status.voters} replicas running; they join the new group by themselves")
         return result
-    members, not_added = [status["node_id"]], []
+    members, not_added = [status.node_id], []
     for address, report in survivors.reports.items():
         if address != leader and (report.has_data or report.address in survivors.members):
             try:

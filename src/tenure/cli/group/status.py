@@ -37,8 +37,8 @@ def execute(args: argparse.Namespace) -> int:
     from tenure.cluster.client.rows import cluster_status
 
     census = census_of(args, until_leader=True)
-    status = cluster_status([None, census.group])
-    waiting = {node["node_id"]: node["problem"] for node in census.nodes.values() if node["problem"]}
+    status = cluster_status(census.group)
+    waiting = {node.node_id: node.problem for node in census.nodes.values() if node.problem}
     exit_status = 0 if status.has_quorum and status.leader else EXIT_UNAVAILABLE
     if args.json:
         emit_json(
@@ -61,23 +61,8 @@ def execute(args: argparse.Namespace) -> int:
         )
         + f"reported by   {status.node_id} ({status.role})\n\n"
     )
-    members = plain(status.members)
-    emit(
-        table(
-            ("member", "role", "connected", "match", "lag", "max format level"),
-            [
-                (
-                    m["node_id"],
-                    m["role"],
-                    yes_no(m.get("connected")),
-                    m.get("match_index"),
-                    m.get("lag"),
-                    m.get("level"),
-                )
-                for m in members
-            ],
-        )
-    )
+    rows = [(m.node_id, m.role, yes_no(m.connected), m.match_index, m.lag, m.level) for m in census.group.members]
+    emit(table(("member", "role", "connected", "match", "lag", "max format level"), rows))
     for address, problem in waiting.items():
         emit(f"\n{printable(f'{address} is waiting: {problem}')}\n")
     if census.second_group:
