@@ -182,6 +182,9 @@ class RealDisk:
     def remove(self, name: str) -> None:
         os.unlink(self._path(name))
 
+    def list_subdirectory(self, name: str) -> list[str]:
+        return sorted(os.listdir(self._path(name)))
+
     def empty_subdirectory(self, name: str) -> None:
         shutil.rmtree(self._path(name), ignore_errors=True)
         os.makedirs(self._path(name), mode=0o700, exist_ok=True)

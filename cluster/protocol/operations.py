@@ -128,6 +128,7 @@ FIELDS: Final[dict[str, Field]] = {
     "offer": Field("bytes", 1, HANDSHAKE_MAX_BYTES),
     "voters": _UINT,
     "empty": _FLAG,
+    "dry_run": _FLAG,
     "predecessors": Field("bytes", 0, PREDECESSORS_MAX * ID_BYTES),
 }
 
@@ -185,7 +186,7 @@ ARGUMENTS: Final[dict[Op, tuple[str, ...]]] = {
         Op.REPLICAS: "",
         Op.RESIZE: "voters",
         Op.LEAVE: "",
-        Op.RECOVER: "longest_ms empty predecessors",
+        Op.RECOVER: "longest_ms empty predecessors dry_run",
         Op.TAKE: "wants",
         Op.INDEXED: "prefix after_queue after_time after_key limit",
         Op.QUEUES: "prefix after_queue",

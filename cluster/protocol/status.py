@@ -32,6 +32,18 @@ class MemberStatus(NamedTuple):
         return self.role in VOTING_ROLES
 
 
+class LogEnd(NamedTuple):
+    """The last entry of a log, and the group that the log belongs to."""
+
+    cluster_id: bytes = b""
+    term: int = 0
+    last_index: int = 0
+
+    @property
+    def position(self) -> tuple[int, int]:
+        return self.term, self.last_index
+
+
 class Report(NamedTuple):
     """A replica's description of itself, which is part of its STATUS reply.
 
@@ -49,6 +61,11 @@ class Report(NamedTuple):
         sees: while it looks for a group, a digest of the replicas that it has found.
         closing: its last process is closing.
         wanted_id: the ``cluster_id`` in its settings, or empty.
+        data_of: the address under which it got its data.
+        members: the latest members in its log, each with its incarnation if the log names one.
+        established: it is one of those, and the entry that added it is known to be committed.
+        left: it has left its group for a recovery.
+        candidacy, successor, inherited, set_aside: see ``storage.Meta``.
     """
 
     address: str = ""
@@ -66,6 +83,14 @@ class Report(NamedTuple):
     sees: bytes = b""
     closing: bool = False
     wanted_id: bytes = b""
+    data_of: str = ""
+    members: tuple[tuple[str, bytes], ...] = ()
+    established: bool = False
+    left: bool = False
+    candidacy: bytes = b""
+    successor: bytes = b""
+    inherited: tuple[LogEnd, ...] = ()
+    set_aside: LogEnd | None = None
 
 
 class GroupStatus(NamedTuple):
@@ -94,7 +119,6 @@ class NodeStatus(NamedTuple):
         voters: the number of voters that a managed group keeps, or 0.
         restores: the start and end in milliseconds of each period whose writes may be lost, and the next version.
         refused: the number of requests that each limit has refused.
-        left: the replica has left its group for a recovery.
         problem: without a quorum, what the replica is waiting for.
         replicas: all addresses at which the replica knows or expects other replicas.
         silent_ms: on the leader, how long each other member has not responded.
@@ -155,7 +179,6 @@ class NodeStatus(NamedTuple):
 
     # The replica.
     report: Report = Report()
-    left: bool = False
     problem: str = ""
     second_group: str = ""
 

@@ -1,7 +1,8 @@
 """Binary formats of membership entries and snapshots, used both on disk and on the wire.
 
 A membership entry is the byte 255, which never starts a command, followed by the msgpack array ``[1, [member, …],
-request id]``. In a managed group, this array and the snapshot header end with the number of voters.
+request id]``. In a managed group, this array and the snapshot header end with the number of voters and a map from
+members to their incarnations.
 
 A snapshot is ``TNRSNAP1``, a little-endian u32 header length, the msgpack header ``[index, term, [member, …]]``, and
 the serialized state machine. Identical logs produce identical snapshots, so a new leader can resume a transfer that its
@@ -12,8 +13,8 @@ from __future__ import annotations
 
 import struct
 import zlib
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Final
 
 from tenure.cluster._table import join_large
@@ -35,26 +36,31 @@ _START: Final = len(MAGIC) + _LENGTH.size
 class MemberList:
     """A sorted list of members, the index of its log entry, and the id of the request that caused it, if any.
 
-    ``voters`` is the number of members that a managed group tries to keep, or 0 for a static group.
+    ``voters`` is the number of members that a managed group tries to keep, or 0 for a static group. A managed group
+    also records the ``incarnations`` of all members but its founders, because addresses are reused. Only a recovery
+    reads them.
     """
 
     index: int
     names: tuple[str, ...]
     change: bytes = b""
     voters: int = 0
+    incarnations: Mapping[str, bytes] = field(default_factory=dict, hash=False, repr=False)
 
 
-def encode_member_list(names: Iterable[str], change: bytes = b"", voters: int = 0) -> bytes:
-    return MEMBERS_PREFIX + _pack_with_voters(voters, _KIND, sorted(names), change)
+def encode_member_list(
+    names: Iterable[str], change: bytes = b"", voters: int = 0, incarnations: Mapping[str, bytes] = {}
+) -> bytes:
+    return MEMBERS_PREFIX + _pack_with_voters(voters, incarnations, _KIND, sorted(names), change)
 
 
-def _pack_with_voters(voters: int, *fields: object) -> bytes:
-    return pack((*fields, voters) if voters else fields)
+def _pack_with_voters(voters: int, incarnations: Mapping[str, bytes], *fields: object) -> bytes:
+    return pack((*fields, voters, dict(sorted(incarnations.items()))) if voters else fields)
 
 
 def _has_types(fields: object, *types: type) -> bool:
-    """Return whether ``fields`` is a list of these types, optionally followed by the number of voters."""
-    return type(fields) is list and tuple(map(type, fields)) in (types, (*types, int))
+    """Return whether ``fields`` is a list of these types, optionally followed by those of a managed group."""
+    return type(fields) is list and tuple(map(type, fields)) in (types, (*types, int, dict))
 
 
 def is_member_list(command: bytes) -> bool:
@@ -81,6 +87,11 @@ class SnapshotContent:
     members: list[str]
     state: bytes
     voters: int = 0
+    incarnations: Mapping[str, bytes] = field(default_factory=dict)
+
+    @property
+    def member_list(self) -> MemberList:
+        return MemberList(self.index, tuple(self.members), b"", self.voters, self.incarnations)
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,8 +108,15 @@ class _PrefixedContent:
         return join_large([prefix, state]) if prefix else state
 
 
-def encode_snapshot(index: int, term: int, members: Sequence[str], state: Content, voters: int = 0) -> Content:
-    head = _pack_with_voters(voters, index, term, list(members))
+def encode_snapshot(
+    index: int,
+    term: int,
+    members: Sequence[str],
+    state: Content,
+    voters: int = 0,
+    incarnations: Mapping[str, bytes] = {},
+) -> Content:
+    head = _pack_with_voters(voters, incarnations, index, term, list(members))
     return _PrefixedContent(MAGIC + _LENGTH.pack(len(head)) + head, state)
 
 

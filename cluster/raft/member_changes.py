@@ -125,7 +125,7 @@ class MemberChanges(MemberChangesFields):
         """Append the number of members that a managed group should have. Returns False if that is not possible now."""
         if not self._leader.leads or self._leader.paused:
             return False
-        self._leader.append(encode_member_list(self._members.names, b"", voters))
+        self._leader.append(encode_member_list(self._members.names, b"", voters, self._members.lists[-1].incarnations))
         return True
 
     def involves(self, name: str) -> bool:

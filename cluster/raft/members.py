@@ -7,7 +7,7 @@ lists can safely be in use at the same time, because their majorities always ove
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
 from tenure.cluster._peer import MembersFields
@@ -136,9 +136,13 @@ class Members(MembersFields):
         """The number of members that a managed group tries to keep, or 0 if the group is static."""
         return self.lists[-1].voters
 
-    def encode(self, names: Iterable[str], change: bytes = b"") -> bytes:
-        """Return the log entry for a new member list."""
-        return encode_member_list(names, change, self.target)
+    def encode(self, names: Collection[str], change: bytes = b"", admitted: str = "") -> bytes:
+        """Return the log entry for a new member list, or the one that admits a peer with a new data directory."""
+        incarnations = {name: each for name, each in self.lists[-1].incarnations.items() if name in names}
+        for name, peer in self.peers.items():
+            if name in names and (name == admitted or name not in self.names) and peer.hello is not None:
+                incarnations[name] = peer.hello.incarnation
+        return encode_member_list(names, change, self.target, incarnations)
 
     # Whether this node may take part in elections and count toward a majority.
 

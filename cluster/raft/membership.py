@@ -302,7 +302,7 @@ class Membership:
         node has no other way to learn it.
         """
         if not newcomer.admission and newcomer.match and newcomer in self._members.followers:
-            newcomer.admission = self._leader.append(self._members.encode(self._members.names))
+            newcomer.admission = self._leader.append(self._members.encode(self._members.names, admitted=newcomer.id))
             logger.info("raft.admit node=%s peer=%s index=%d", self._me, newcomer.id, newcomer.admission)
             self._runtime.send(newcomer.id, m.encode(m.ADMIT, self._engine.term, newcomer.admission))
 

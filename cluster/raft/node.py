@@ -16,6 +16,7 @@ from tenure.cluster.raft import snapshots
 from tenure.cluster.raft.config import APPENDS_IN_FLIGHT_MAX, ENTRY_MAX_BYTES, RaftConfig
 from tenure.cluster.raft.elections import Elections
 from tenure.cluster.raft.follower import FollowerLog
+from tenure.cluster.raft.formats import MemberList
 from tenure.cluster.raft.leader import Replication
 from tenure.cluster.raft.leader_transfer import LeaderTransfer
 from tenure.cluster.raft.member_changes import MemberChanges
@@ -360,6 +361,11 @@ class RaftNode:
             logger.warning("raft.no_leader node=%s for_s=%d %s", self.node_id, now - self._leader_seen_at, missing)
 
     # Status reporting.
+
+    @property
+    def member_lists(self) -> list[MemberList]:
+        """The last applied member list, followed by the unapplied ones in the log."""
+        return self._members.lists
 
     def silent_s(self, name: str) -> float:
         """On the leader, return how long a member has not responded. A dead one may predate this leader's term."""

@@ -75,7 +75,7 @@ def restore(runtime: Runtime) -> tuple[int, MemberList | None]:
     except ValueError as error:
         raise StorageDamaged(f"snapshot of index {index}", 0, str(error)) from None
     _align_log(journal, index, term)
-    return index, MemberList(index, tuple(content.members), voters=content.voters)
+    return index, content.member_list
 
 
 def _align_log(journal: Journal, index: int, term: int) -> None:
@@ -354,7 +354,7 @@ class Compaction(CompactionFields):
         frozen, listed = self._runtime.machine.freeze(), self._members.lists[0]
 
         def encode() -> Content:
-            data = encode_snapshot(index, term, listed.names, frozen(), listed.voters)
+            data = encode_snapshot(index, term, listed.names, frozen(), listed.voters, listed.incarnations)
             self._snapshot_bytes = len(data)
             return data
 
@@ -546,7 +546,7 @@ class SnapshotReceiver(SnapshotReceiverFields):
         except ValueError as error:
             self._runtime.stop(f"cannot load the Raft leader's snapshot at index {identity.index}: {error}")
             return False
-        self._members.from_snapshot = MemberList(content.index, tuple(content.members), voters=content.voters)
+        self._members.from_snapshot = content.member_list
         return True
 
     def _saved(

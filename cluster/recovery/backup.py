@@ -31,6 +31,9 @@ _FRONT = struct.Struct("<8sHHIQ")
 _DIGEST_BYTES: Final = hashlib.sha256().digest_size
 # Upper bound for the timestamps (in milliseconds), log indexes and terms in a header.
 _NUMBER_MAX: Final = 1 << 53
+# The first fields of a table's snapshot, after its name. See ``ext/cluster/table/snapshot.pxi``.
+_TABLE_HEAD: Final = ("level", "epoch", "time_ms", "next_token", "cluster_id", "grants_from", "longest_ms")
+_SCAN_ROWS: Final = 1000
 _USE_ANOTHER_HINT = "do not restore this file; use another backup"
 
 
@@ -181,7 +184,7 @@ class NewGroupState:
     Attributes:
         cluster_id: the new group's id. It is a hash over the whole state, so the group rejects any node that was
             restored from a different backup or with different arguments.
-        state: a snapshot of the lease table, without leases, sessions or cluster id.
+        state: a snapshot of the lease table.
         index, term: the log position that the snapshot covers.
         members: the members' addresses, sorted.
         wait_ms: how long the new group waits before it grants leases.
@@ -200,8 +203,8 @@ def new_group_state(backup: Backup, members: Sequence[str], longest_ms: int = 0)
 
     Args:
         members: the addresses of all members of the new group.
-        longest_ms: the longest lease time that was used after the backup was made. It matters only if it exceeds the
-            longest lease time recorded in the backup.
+        longest_ms: the longest lease time that an earlier holder may still be using, or 0 for the longest that was ever
+            used. The leases in the backup are waited for in any case.
 
     Raises:
         UsageError: ``longest_ms`` is out of range.
@@ -211,7 +214,10 @@ def new_group_state(backup: Backup, members: Sequence[str], longest_ms: int = 0)
             f"the longest lease time {longest_ms} ms is out of range", f"pass a value from 0 to {LEASE_MAX_MS} ms"
         )
     table = load(backup.state, "the backup")
-    table.apply(batch_of(pack([int(Op.RESTORE), longest_ms]), table.epoch, 0))
+    wait_ms = max(longest_ms, _longest_held_ms(table)) if longest_ms else table.longest_ms
+    table.apply(batch_of(pack([int(Op.RESTORE), wait_ms]), table.epoch, 0))
+    if wait_ms < table.longest_ms:
+        table.restore(_snapshot_with(table, grants_from=table.time_ms + wait_ms, longest_ms=wait_ms))
     names = tuple(sorted(members))
     digest = hashlib.sha256(b"tenure group\n")
     digest.update(pack([backup.backup_id, list(names), longest_ms]))
@@ -228,3 +234,35 @@ def new_group_state(backup: Backup, members: Sequence[str], longest_ms: int = 0)
     return NewGroupState(
         digest.digest()[:ID_BYTES], table.snapshot(), index, term, names, table.grants_from - table.time_ms
     )
+
+
+def inherited_state(backup: Backup, member: str, cluster_id: bytes) -> NewGroupState:
+    """Build the initial state of a new group from a state that includes every confirmed write.
+
+    Only the cluster id changes. The leases stay, so each blocks its own name until it ends, as after a restart.
+    """
+    table = load(backup.state, "the log")
+    # A table without an id still needs INIT, which gives it the node's.
+    state = _snapshot_with(table, cluster_id=table.cluster_id and cluster_id)
+    wait_ms = max(0, table.grants_from - table.time_ms)
+    return NewGroupState(cluster_id, state, max(backup.index, 2), backup.term, (member,), wait_ms)
+
+
+def _longest_held_ms(table: LeaseTable) -> int:
+    """Return how long the table's leases can last, if their holders renewed them in writes that were lost."""
+    longest_ms = 0
+    after: tuple[bytes, int] | None = (b"", 0)
+    while after is not None:
+        rows, after = table.scan(b"", *after, _SCAN_ROWS, table.time_ms)
+        for _, _, _, _, remaining_ms, _, lease_ms, *_ in rows:
+            longest_ms = max(longest_ms, remaining_ms, lease_ms)
+    return longest_ms
+
+
+def _snapshot_with(table: LeaseTable, **changes: object) -> bytes:
+    """Return a snapshot with other values in its first fields, which no operation in a log may change like this."""
+    head = {name: getattr(table, name) for name in _TABLE_HEAD}
+    old, new = (b"".join(map(pack, fields.values())) for fields in (head, head | changes))
+    state = table.snapshot()
+    start = state.index(old)
+    return join_large([state[:start], new, state[start + len(old) :]])

@@ -13,10 +13,10 @@ from tenure.cluster.platform.ports import Disk, Env
 from tenure.cluster.protocol.batches import header_of
 from tenure.cluster.protocol.limits import FORMAT_LEVEL
 from tenure.cluster.raft.config import SNAPSHOT_MAX_BYTES
-from tenure.cluster.raft.formats import decode_member_list, decode_snapshot, encode_snapshot, is_member_list
+from tenure.cluster.raft.formats import MemberList, decode_member_list, decode_snapshot, encode_snapshot, is_member_list
 from tenure.cluster.recovery import restores
 from tenure.cluster.recovery.backup import ID_BYTES, Backup, NewGroupState
-from tenure.cluster.storage import StorageDamaged
+from tenure.cluster.storage import Storage, StorageDamaged
 from tenure.cluster.storage.meta import PersistentState
 from tenure.cluster.storage.offline import StoppedNodeData, begin_directory, read_directory
 from tenure.core.errors import CoordinationError, UsageError
@@ -86,6 +86,19 @@ def survivor_of(env: Env, node_data: StoppedNodeData, directory: str, node_id: s
     made_ms = min(int(env.wall() * 1000), restores.last_write_ms(table))
     backup = Backup(env.entropy(ID_BYTES), made_ms, node_id, last, node_data.state.term, members, table.snapshot())
     return Survivor(backup, last_term, covered)
+
+
+def member_lists(storage: Storage) -> list[MemberList]:
+    """Return the member lists in a storage on which no node runs, oldest first."""
+    base = MemberList(0, tuple(sorted(storage.meta.formed)))
+    if (snapshot := storage.snapshots.open_latest()) is not None:
+        base = decode_snapshot(snapshot.block_at(0).data).member_list
+    later = [
+        decode_member_list(index, command)
+        for command, index, _ in storage.journal.in_memory()
+        if index > base.index and is_member_list(command)
+    ]
+    return [base, *later]
 
 
 def _initial_state(node_data: StoppedNodeData, directory: str) -> tuple[LeaseTable, tuple[str, ...], int]:

@@ -9,18 +9,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from itertools import takewhile
 from typing import Any, Final
 
 from tenure.cluster.client import replies
 from tenure.cluster.client.census import explore
 from tenure.cluster.client.link.connector import Connector
 from tenure.cluster.client.link.direct import LINK_ERRORS, ask_nodes, call_node
-from tenure.cluster.group.forming import current_groups
+from tenure.cluster.group import succession
 from tenure.cluster.platform.ports import Env
 from tenure.cluster.platform.wakeup import sleep
 from tenure.cluster.protocol.codes import Op, Status
-from tenure.cluster.protocol.limits import PREDECESSORS_MAX
-from tenure.cluster.protocol.status import NodeStatus, Report
+from tenure.cluster.protocol.status import LogEnd, NodeStatus, Report
 from tenure.core.errors import Indeterminate, Unavailable, UsageError
 
 STATUS_TIMEOUT_S: Final = 3.0
@@ -44,18 +44,31 @@ class Survivors:
     members: tuple[str, ...]
 
     @property
-    def holders(self) -> dict[str, Report]:
-        """The replicas that have data, except for those of a group that an earlier recovery replaced."""
-        groups = current_groups(list(self.reports.values()))
-        with_data = {address: report for address, report in self.reports.items() if report.has_data}
-        current = {address: report for address, report in with_data.items() if report.cluster_id in (*groups, b"")}
-        return current or with_data
+    def logs(self) -> dict[str, LogEnd]:
+        """The end of each replica's log, or else of the log with which it voted before it was removed."""
+        ends = {
+            address: LogEnd(report.cluster_id, *report.position) if report.has_data else report.set_aside
+            for address, report in self.reports.items()
+        }
+        return {address: end for address, end in ends.items() if end is not None}
+
+    @property
+    def holders(self) -> dict[str, LogEnd]:
+        """The logs, except for those of a group that was replaced by the group of another log."""
+        logs = self.logs
+        replaced: set[bytes] = set()
+        for address, end in logs.items():
+            replaced.update(takewhile(end.cluster_id.__ne__, self.reports[address].predecessors))
+        return {address: end for address, end in logs.items() if end.cluster_id not in replaced}
 
     @property
     def source(self) -> str:
         """The address of the replica that the new group starts from."""
-        reports = self.holders or self.reports
-        return max(reports, key=lambda address: (reports[address].position, reports[address].address))
+        logs = self.holders or dict.fromkeys(self.reports, LogEnd())
+        return max(logs, key=lambda address: (logs[address].position, self.reports[address].has_data, address))
+
+    def without_set_aside(self) -> Survivors:
+        return Survivors({at: each._replace(set_aside=None) for at, each in self.reports.items()}, self.members)
 
 
 class Recovery:
@@ -90,9 +103,15 @@ class Recovery:
         # A node without data knows only the members in its settings.
         informed = [status for address, status in statuses.items() if reports[address].has_data] or statuses.values()
         members = {member for status in informed for member in status.voting_members}
+        members.update(member for report in reports.values() for member, _ in report.members)
         survivors = Survivors(dict(distinct.values()), tuple(sorted(members)))
         _check(survivors)
         return survivors
+
+    async def wait_s(self, survivors: Survivors, longest_ms: int) -> float:
+        """Return how long the new group would grant no leases. Nothing is changed. Raises CoordinationError."""
+        _, wait_ms = await self._call(survivors.source, Op.RECOVER, longest_ms, not survivors.holders, b"", True)
+        return float(wait_ms / 1000)
 
     async def run(
         self, survivors: Survivors, longest_ms: int, progress: Callable[[str], object]
@@ -104,19 +123,17 @@ class Recovery:
         Raises:
             CoordinationError: the recovery did not finish. It is safe to repeat, and nothing has been lost.
         """
-        leaving = {address: report for address, report in survivors.reports.items() if report.has_data}
-        leaving = leaving or {survivors.source: survivors.reports[survivors.source]}
+        leaving = {address: survivors.reports[address] for address in survivors.logs or [survivors.source]}
         left = dict(survivors.reports)
         for address, report in leaving.items():
             await self._call(address, Op.LEAVE)
-            status = await self._await(address, "leave the old group", lambda status: status.left)
+            status = await self._await(address, "leave the old group", lambda status: status.report.left)
             left[address] = status.report
             progress(f"{report.address} has left the old group")
-        source = Survivors(left, ()).source
-        earlier = [each for one in left.values() for each in (*one.predecessors, one.cluster_id or one.wanted_id)]
-        predecessors = b"".join(list(dict.fromkeys(earlier))[-PREDECESSORS_MAX:])
+        source = Survivors(left, ()).source if survivors.holders else survivors.source
+        earlier = b"".join(succession.predecessors(left.values()))
         progress(f"starting the new group from {left[source].address}")
-        (cluster_id,) = await self._call(source, Op.RECOVER, longest_ms, not survivors.holders, predecessors)
+        cluster_id, _ = await self._call(source, Op.RECOVER, longest_ms, not survivors.holders, earlier, False)
         return source, await self._await(
             source, "start the new group", lambda status: status.serving and status.cluster_id == cluster_id.hex()
         )
@@ -156,7 +173,7 @@ class Recovery:
 def _check(survivors: Survivors) -> None:
     if not any(report.cluster_id or report.wanted_id or report.has_data for report in survivors.reports.values()):
         raise UsageError("these replicas have never formed a Raft group", "see 'tenure status' for what they wait for")
-    groups = {report.cluster_id: report.address for report in survivors.holders.values() if report.cluster_id}
+    groups = {end.cluster_id: address for address, end in survivors.holders.items() if end.cluster_id}
     if len(groups) > 1:
         raise UsageError(
             f"the replicas at {' and '.join(groups.values())} have the data of different Raft groups",

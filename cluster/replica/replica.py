@@ -25,6 +25,7 @@ from tenure.cluster.replica.history import VoterHistory
 from tenure.cluster.replica.manager import manage
 from tenure.cluster.replica.node import Node
 from tenure.cluster.replica.processes import Processes
+from tenure.cluster.replica.survivor import Survivor
 from tenure.cluster.storage import INDEX, TERM, Meta, Storage
 from tenure.cluster.storage.storage import memory_storage
 from tenure.core.errors import CoordinationError, Unavailable, UsageError
@@ -82,6 +83,7 @@ class Replica:
         self._zone = config.zone or machine.describe()["machine"] or machine.host_name()
         self._view: GroupView | None = None
         self._view_at = float("-inf")
+        self.survivor = Survivor(self)
         self._history = VoterHistory()
         self._started = asyncio.Event()
         self._closed = False
@@ -152,6 +154,7 @@ class Replica:
         manage(self.env, node, self.config.replace_after_s, 2 * self.config.election_max_s)
         self.processes.publish(address=part.address if self.is_placed else "")
         self._publish_group()
+        self.survivor.serve(node)
         for call in self.on_node:
             call(node)
         self._started.set()
@@ -313,7 +316,12 @@ class Replica:
             "replica.found_group node=%s cluster_id=%s at=%s", self.address, report.cluster_id.hex(), report.address
         )
         self._view = None
-        self.become_spare(cluster_id=report.cluster_id, predecessors=report.predecessors, voters=report.voters)
+        self.become_spare(
+            cluster_id=report.cluster_id,
+            predecessors=report.predecessors,
+            inherited=report.inherited,
+            voters=report.voters,
+        )
 
     def become_spare(self, **changes: Any) -> None:
         self.founders = ()
@@ -321,7 +329,7 @@ class Replica:
             self.update(reopen=True, standing="active", **changes)
         else:
             logger.info("replica.data_set_aside node=%s", self.address)
-            self.update(standing="discarded", **changes)
+            self.update(**self.storage.discarding(), **changes)
 
     # What the replica knows about its group, and what it tells others.
 
@@ -360,12 +368,13 @@ class Replica:
     def report(self) -> Report:
         meta, journal = self.meta, self.storage.journal
         last = (journal[-1][TERM], journal[-1][INDEX]) if len(journal) else (0, 0)
-        return Report(
+        report = Report(
             self.address, meta.incarnation, meta.cluster_id, meta.predecessors, meta.voters,
             0 if self.config.discover is None else self.config.voters, self._zone, self.processes.state.started_at,
             self.has_data, self.is_passive, last, tuple(meta.formed.items()) if meta.joined else (), self.sees,
             self.closing_since is not None, self.config.cluster_id,
         )  # fmt: skip
+        return self.survivor.describe(report)
 
     def _complete_status(self, status: NodeStatus) -> NodeStatus:
         """Add this replica's report to its node's status. A node that is no member describes the group, not itself."""
@@ -380,7 +389,6 @@ class Replica:
         problem = None if status.has_quorum else self._problem()
         return status._replace(
             report=self.report(),
-            left=self.is_passive and self.meta.standing == "left",
             problem="" if problem is None else str(problem),
             second_group=self.second_group,
         )

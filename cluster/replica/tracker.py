@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from tenure.cluster.client.link.connector import TcpConnector
 from tenure.cluster.client.link.direct import LINK_ERRORS, DirectLink, NodeAnswers, ask_nodes
-from tenure.cluster.group import forming
+from tenure.cluster.group import forming, succession
 from tenure.cluster.group.forming import FormingDecision, Survey
 from tenure.cluster.group.messages import GroupView
 from tenure.cluster.net.discovery import Discovery
@@ -24,7 +24,6 @@ from tenure.cluster.protocol.maps import from_map, to_map
 from tenure.cluster.replica.absences import report_absences
 from tenure.cluster.replica.node import Node
 from tenure.cluster.replica.replica import Replica
-from tenure.cluster.replica.survivor import serve_recovery
 from tenure.cluster.storage import Storage
 from tenure.core.errors import CoordinationError, Unavailable
 from tenure.core.runtime import logs
@@ -134,10 +133,13 @@ class Tracker:
                 await self._look_for_group(listed, self._discovery.problem)
                 return
         others = [address for address in listed if address != replica.address]
-        survey = await self._survey(listed, self._sample(others))
+        leaderless = replica.view is None and replica.meta.voters > 0
+        asked = [*others, *replica.survivor.addresses()] if leaderless and replica.has_data else self._sample(others)
+        survey = await self._survey(listed, asked)
         self._consider(survey)
         if replica.view is None:
-            self._wait(self._why_no_leader(survey))
+            waiting = await replica.survivor.advance(survey) if leaderless and replica.has_data else None
+            self._wait(waiting or self._why_no_leader(survey))
 
     def _note_callers(self, node: Node) -> None:
         accept = node.net.on_client
@@ -192,7 +194,8 @@ class Tracker:
         own = meta.cluster_id or replica.config.cluster_id
         for report in forming.current_groups(list(survey.reports.values())).values():
             is_own = report.cluster_id == own or (not own and report.voters > 0)
-            if own in report.predecessors or (is_own and not meta.cluster_id and not replica.has_data):
+            yields = succession.yields(replica.report(), report, replica.view is not None or own in survey.led)
+            if yields or (is_own and not meta.cluster_id and not replica.has_data):
                 replica.adopt(report)
                 return
             if meta.cluster_id and report.cluster_id not in (own, *meta.predecessors):
@@ -392,7 +395,6 @@ class Tracker:
 async def start_replica(replica: Replica, storage: Storage) -> None:
     """Start a replica and its tracker. Raises the errors of ``Replica.start``."""
     tracker = Tracker(replica)
-    replica.on_node.append(lambda node: serve_recovery(replica, node))
     await replica.start(storage)
     replica.spawn(tracker.look(), "tenure-look")
     replica.spawn(tracker.report(), "tenure-report")

@@ -9,12 +9,13 @@ from dataclasses import dataclass, field, fields, replace
 from typing import Any, Final, Literal, get_args
 
 from tenure.cluster.platform.ports import Disk
+from tenure.cluster.protocol.status import LogEnd
 from tenure.cluster.storage.damage import StorageDamaged
 
 NAME: Final = "meta"
 NEW: Final = "meta.new"
 MAGIC: Final = b"TENUREM\n"
-VERSION: Final = 3
+VERSION: Final = 4
 CLUSTER_ID_BYTES: Final = 16
 
 Standing = Literal["active", "left", "discarded"]
@@ -23,6 +24,7 @@ _STANDINGS: Final[tuple[Standing, ...]] = get_args(Standing)
 _FRONT = struct.Struct("<8sHHII")
 _NUMBERS = struct.Struct("<QQQBBBB")
 _LENGTH = struct.Struct("<I")
+_LOG_END = struct.Struct("<17pQQ")
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,10 +43,20 @@ class PersistentState:
     voters: int = 0
     predecessors: tuple[bytes, ...] = ()
     standing: Standing = "active"
+    candidacy: bytes = b""
+    successor: bytes = b""
+    inherited: tuple[LogEnd, ...] = ()
+    set_aside: LogEnd | None = None
 
     def without_data(self) -> PersistentState:
         """Return what a node still knows about its group after it has discarded its log."""
-        return PersistentState(cluster_id=self.cluster_id, voters=self.voters, predecessors=self.predecessors)
+        return PersistentState(
+            cluster_id=self.cluster_id,
+            voters=self.voters,
+            predecessors=self.predecessors,
+            inherited=self.inherited,
+            set_aside=self.set_aside,
+        )
 
 
 _NAMES: Final = frozenset(f.name for f in fields(PersistentState))
@@ -68,6 +80,10 @@ class Meta:
         predecessors: the cluster ids of the groups from which this one was recovered, oldest first.
         standing: ``"left"`` if the node keeps its data only for a recovery, and must never vote with it again.
             ``"discarded"`` if the data is to be set aside when the directory is next opened.
+        candidacy: if the node left without a command, the id that the new group gets if it starts from this data.
+        successor: the candidacy that this node supports. It names its own only when it has won.
+        inherited: for each predecessor that was recovered without a command, the log from which that was done.
+        set_aside: the log that was last set aside, or None.
         on_error: called with the error when ``save`` fails, before ``save`` raises it.
     """
 
@@ -82,6 +98,10 @@ class Meta:
     voters: int
     predecessors: tuple[bytes, ...]
     standing: Standing
+    candidacy: bytes
+    successor: bytes
+    inherited: tuple[LogEnd, ...]
+    set_aside: LogEnd | None
 
     def __init__(self, disk: Disk | None, state: PersistentState) -> None:
         self._disk = disk
@@ -150,7 +170,8 @@ def encode(state: PersistentState) -> bytes:
     flags = (state.joined, state.voted_for is not None, state.voters, _STANDINGS.index(state.standing))
     parts = [_NUMBERS.pack(state.term, state.no_vote_through, state.member_since, *flags)]
     texts = [(state.voted_for or "").encode(), state.incarnation, state.cluster_id]
-    texts += [state.address.encode(), b"".join(state.predecessors)]
+    texts += [state.address.encode(), b"".join(state.predecessors), state.candidacy, state.successor]
+    texts += [b"".join(_LOG_END.pack(*end) for end in ends if end) for ends in (state.inherited, [state.set_aside])]
     for node_id, incarnation in sorted(state.formed.items()):
         texts += [node_id.encode(), incarnation]
     for text in texts:
@@ -193,12 +214,13 @@ def _decode_body(body: bytes) -> PersistentState:
         offset += _LENGTH.size
         texts.append(body[offset : offset + length])
         offset += length
-    voted_for, incarnation, cluster_id, address, earlier, *formed = texts
+    voted_for, incarnation, cluster_id, address, earlier, candidacy, successor, inherited, aside, *formed = texts
     members = {node_id.decode(): value for node_id, value in zip(formed[::2], formed[1::2], strict=True)}
     vote = voted_for.decode() if voted else None
     return PersistentState(
         term, vote, incarnation, cluster_id, members, bool(joined), no_vote_through, member_since,
-        address.decode(), voters, split_ids(earlier), _STANDINGS[standing],
+        address.decode(), voters, split_ids(earlier), _STANDINGS[standing], candidacy, successor,
+        tuple(map(LogEnd._make, _LOG_END.iter_unpack(inherited))), LogEnd(*_LOG_END.unpack(aside)) if aside else None,
     )  # fmt: skip
 
 

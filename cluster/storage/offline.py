@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
-from tenure.cluster.platform.ports import Disk, Env
+from tenure.cluster.platform.ports import Disk, Env, File
 from tenure.cluster.storage import meta as meta_file
 from tenure.cluster.storage import snapshots as snapshot_files
 from tenure.cluster.storage.disk_thread import DiskThread
@@ -14,7 +14,7 @@ from tenure.cluster.storage.journal_format import Entry
 from tenure.cluster.storage.meta import Meta, PersistentState
 from tenure.cluster.storage.segments import SEGMENT_BYTES, SegmentLog
 from tenure.cluster.storage.snapshots import Snapshot
-from tenure.cluster.storage.storage import check_files, entries_kept, guarded, open_disk, read_files
+from tenure.cluster.storage.storage import SET_ASIDE, Storage, check_files, entries_kept, guarded, open_disk, read_files
 from tenure.core.errors import UsageError
 
 
@@ -42,6 +42,31 @@ def read_directory(disk: Disk, directory: str) -> StoppedNodeData:
         text = f"data directory {directory!r} does not belong to a node that has joined a Raft group"
         raise UsageError(text, "pass the data directory of a node that was a member of the group")
     return StoppedNodeData(found.state, entries_kept(found), snapshot)
+
+
+class _SetAside:
+    """The reading methods of a ``Disk``, for the data that was set aside in it."""
+
+    def __init__(self, disk: Disk) -> None:
+        self._disk = disk
+
+    def listdir(self) -> list[str]:
+        return self._disk.list_subdirectory(SET_ASIDE)
+
+    def exists(self, name: str) -> bool:
+        return self._disk.exists(f"{SET_ASIDE}/{name}")
+
+    def read(self, name: str) -> bytes:
+        return self._disk.read(f"{SET_ASIDE}/{name}")
+
+    def open(self, name: str) -> File:
+        return self._disk.open(f"{SET_ASIDE}/{name}")
+
+
+def read_set_aside(storage: Storage, directory: str) -> StoppedNodeData:
+    """Read the data that an open directory has set aside. Raises the errors of ``read_directory``."""
+    assert storage.disk is not None
+    return read_directory(cast(Disk, _SetAside(storage.disk)), f"{directory}/{SET_ASIDE}")
 
 
 def begin_directory(env: Env, directory: str, state: PersistentState, snapshot: Snapshot) -> None:

@@ -7,9 +7,10 @@ import posixpath
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import replace
-from typing import Final, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 from tenure.cluster.platform.ports import Disk, Env
+from tenure.cluster.protocol.status import LogEnd
 from tenure.cluster.storage import meta as meta_file
 from tenure.cluster.storage import segments as segment_files
 from tenure.cluster.storage import snapshots as snapshot_files
@@ -28,7 +29,7 @@ Durability = Literal["fsync", "process", "memory"]
 DURABILITIES: Final[tuple[Durability, ...]] = ("fsync", "process", "memory")
 INCARNATION_BYTES: Final = 16
 SET_ASIDE: Final = "set-aside"
-"""The subdirectory that holds the data which this node discarded most recently."""
+"""The subdirectory that holds the data with which this node last voted."""
 
 logger = logs.Logger(__name__)
 
@@ -37,11 +38,17 @@ class Storage:
     """One node's meta file, journal and snapshots. Must only be used in the event loop's thread."""
 
     def __init__(
-        self, meta: Meta, journal: Journal, snapshots: FileSnapshots | MemorySnapshots, shut: Callable[[], bool]
+        self,
+        meta: Meta,
+        journal: Journal,
+        snapshots: FileSnapshots | MemorySnapshots,
+        shut: Callable[[], bool],
+        disk: Disk | None = None,
     ) -> None:
         self.meta = meta
         self.journal = journal
         self.snapshots = snapshots
+        self.disk = disk
         self._shut: Callable[[], bool] | None = shut
 
     @property
@@ -49,6 +56,16 @@ class Storage:
         """Whether this node has never been part of a Raft group, so it has no term, snapshot or real log entry."""
         journal = self.journal
         return not self.meta.term and not self.snapshots.index and not (len(journal) and journal[-1][TERM])
+
+    @property
+    def log_end(self) -> LogEnd:
+        _, index, term = self.journal[-1] if len(self.journal) else (b"", 0, 0)
+        return LogEnd(self.meta.cluster_id, term, index)
+
+    def discarding(self) -> dict[str, Any]:
+        """Return the changes of the meta file after which the directory is empty when it is next opened."""
+        is_kept = self.meta.formed and self.disk is not None
+        return {"standing": "discarded", "set_aside": self.log_end if is_kept else self.meta.set_aside}
 
     def close(self) -> None:
         """Write buffered records, close the files and unlock the directory. Pending callbacks are never called.
@@ -155,11 +172,16 @@ def _explain(error: OSError, directory: str, file: str = "") -> CoordinationErro
 def _open_files(env: Env, disk: Disk, directory: str, synced: bool, segment_bytes: int) -> Storage:
     state = _read_state(disk)
     if state is not None and state.standing == "discarded":
-        _set_aside(disk, state)
+        if state.formed:
+            _set_aside(disk, state)
+        for name in _data_files(disk):
+            disk.remove(name)
         found = DirectoryFiles(state.without_data(), [], None, None, False)
     else:
         found = read_files(disk)
         check_files(found)
+    if found.state and found.state.set_aside and not disk.exists(f"{SET_ASIDE}/{meta_file.NAME}"):
+        found = found._replace(state=replace(found.state, set_aside=None))
     if found.log and found.log.cut:
         _log_truncation(directory, found.segments, found.log)
     # Sync the directory before removing old files. The previous process may have exited before syncing a rename, so a
@@ -201,19 +223,29 @@ def _open_files(env: Env, disk: Disk, directory: str, synced: bool, segment_byte
 
     meta.on_error = report_error
     snapshots = FileSnapshots(disk, work, directory, found.snapshot.index if found.snapshot else 0, segment_bytes)
-    return Storage(meta, journal, snapshots, shut)
+    return Storage(meta, journal, snapshots, shut, disk)
 
 
 def _set_aside(disk: Disk, state: PersistentState) -> None:
-    """Move the log and the snapshots into ``SET_ASIDE``, replacing its contents.
-
-    The meta file stays marked as discarded until the new journal exists, so this is repeated after a crash.
-    """
-    disk.empty_subdirectory(SET_ASIDE)
-    for name in (*_names(disk, segment_files.PREFIX), *_names(disk, snapshot_files.PREFIX)):
+    """Move the log and the snapshots into ``SET_ASIDE``, replacing its contents. This is repeated after a crash."""
+    path = f"{SET_ASIDE}/{meta_file.NAME}"
+    cluster_id = state.set_aside.cluster_id if state.set_aside else state.cluster_id
+    content = meta_file.encode(replace(state, standing="left", cluster_id=cluster_id))
+    if not disk.exists(path) or disk.read(path) != content:
+        disk.empty_subdirectory(SET_ASIDE)
+    with closing(disk.open(path, create=True)) as file:
+        file.pwrite(content, 0)
+        file.datasync()
+    disk.sync_directory()
+    for name in _data_files(disk):
         disk.rename(name, f"{SET_ASIDE}/{name}")
-    with closing(disk.open(f"{SET_ASIDE}/{meta_file.NAME}", create=True)) as file:
-        file.pwrite(meta_file.encode(replace(state, standing="left")), 0)
+    disk.sync_directory()
+    # The mark stays until the new journal exists, which must not be taken for more data to set aside.
+    meta_file.write(disk, meta_file.encode(replace(state.without_data(), standing="discarded")))
+
+
+def _data_files(disk: Disk) -> list[str]:
+    return [*_names(disk, segment_files.PREFIX), *_names(disk, snapshot_files.PREFIX)]
 
 
 def _open_journal(found: DirectoryFiles, files: SegmentLog, meta: Meta) -> Journal:

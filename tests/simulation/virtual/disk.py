@@ -290,6 +290,9 @@ class _Mount:
         if ends:
             self._drive.crash()
 
+    def list_subdirectory(self, name: str) -> list[str]:
+        return [each.removeprefix(f"{name}/") for each in self.listdir() if each.startswith(f"{name}/")]
+
     def empty_subdirectory(self, name: str) -> None:
         for each in self.listdir():
             if each.startswith(f"{name}/"):

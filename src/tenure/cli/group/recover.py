@@ -31,7 +31,8 @@ running, because both groups would grant the same leases.
 
 Writes that the lost majority acknowledged but no survivor received are lost. All leases and
 sessions end, and the new group grants no leases until the longest lease time ever used has passed.
-Without --yes, the command only shows what it would do.
+If no holder can still have such a long lease, replace that time with --longest-lease. Afterwards,
+answer the incident with 'tenure incident'. Without --yes, the command only shows what it would do.
 
 With --connect or --discover, it finds the running survivors, and starts a new group from the one
 with the most recent data. Nothing has to be restarted. This needs the admin role, and is refused
@@ -80,7 +81,7 @@ _ONLY_WHEN_STOPPED = ("--advertise", "--peers", "--single", "--data-dir", "--sav
 
 def declare(parser: Parser) -> None:
     parser.usage = (
-        f"{parser.prog} --connect HOST:PORT [--empty --longest-lease S] [--yes] [OPTIONS]\n"
+        f"{parser.prog} --connect HOST:PORT [--empty] [--longest-lease S] [--yes] [OPTIONS]\n"
         f"       {parser.prog} --listen HOST:PORT (--single | --peers LIST --save FILE) [--yes] [OPTIONS]"
     )
     parser.add_options(OPTIONS)
@@ -176,6 +177,9 @@ def _report(args: argparse.Namespace, survivor: Survivor, state: NewGroupState, 
         f"also kept       entries after index {survivor.covered}, even if the last ones were never acknowledged\n"
     )
     emit_new_group(report)
+    if not args.yes:
+        emit(f"                {recover_running.SHORTER_WAIT}\n")
+    emit(f"incident        {recover_running.INCIDENT}\n")
     if args.yes:
         emit(f"old directory   {directory + BEFORE_RECOVERY_SUFFIX}\n")
         if args.save:

@@ -13,6 +13,9 @@ from tenure.core.errors import CoordinationError, UsageError
 if TYPE_CHECKING:
     from tenure.cluster.recovery.recover import Recovery, Survivors
 
+SHORTER_WAIT = "--longest-lease S replaces the longest lease time ever used, but not that of a lease that is still held"
+INCIDENT = "jobs and schedules that could run twice are held until you answer 'tenure incident'"
+
 
 def execute(args: argparse.Namespace) -> int:
     from tenure.cluster.recovery.recover import Recovery
@@ -24,6 +27,8 @@ def execute(args: argparse.Namespace) -> int:
     with direct_access(args) as (io, connector, addresses):
         recovery = Recovery(io.env, connector, args.timeout)
         survivors = io.run(recovery.find_survivors(addresses))
+        if args.empty:
+            survivors = survivors.without_set_aside()
         result = _describe(survivors)
         if not args.json:
             head = ("address", "data", "term", "index")
@@ -32,8 +37,17 @@ def execute(args: argparse.Namespace) -> int:
         say("not responding", ", ".join(result["missing"]) or "none of the known voters")
         say("starts from", result["source"] + (", without data" if args.empty else ""))
         say("may be lost", result["may_be_lost"])
+        longest_ms = round(args.longest_lease * 1000)
+        if not args.yes:
+            result["wait"] = io.run(recovery.wait_s(survivors, longest_ms))
+            say(
+                "first grant",
+                f"{duration(result['wait'])} after the recovery, because earlier holders may run until then",
+            )
+            say("", SHORTER_WAIT)
+        say("incident", INCIDENT)
         if args.yes:
-            result.update(io.run(_recover(recovery, survivors, round(args.longest_lease * 1000), say)))
+            result.update(io.run(_recover(recovery, survivors, longest_ms, say)))
     if args.json:
         emit_json({"done": args.yes, **result})
     elif not args.yes:
@@ -42,15 +56,20 @@ def execute(args: argparse.Namespace) -> int:
 
 
 def _describe(survivors: Survivors) -> dict[str, Any]:
-    rows, holders = [], survivors.holders
+    rows = []
+    holders = survivors.holders
+    logs = survivors.logs
     for address, report in sorted(survivors.reports.items()):
-        term, index = report.position if report.has_data else (None, None)
-        data = "yes" if address in holders else "outdated" if report.has_data else "no"
+        term, index = logs[address].position if address in logs else (None, None)
+        usable = "yes" if report.has_data else "set aside"
+        data = usable if address in holders else "outdated" if address in logs else "no"
         rows.append({"address": report.address, "data": data, "term": term, "index": index})
     source = survivors.reports[survivors.source].address
     return {
         "survivors": rows,
-        "missing": sorted(set(survivors.members) - {row["address"] for row in rows}),
+        "missing": sorted(
+            set(survivors.members) - {each.data_of or each.address for each in survivors.reports.values()}
+        ),
         "source": source,
         "may_be_lost": f"writes that the lost voters acknowledged but {source} never received"
         if holders

@@ -50,7 +50,7 @@ GROUP: tuple[Option, ...] = (
     Option("--data-dir", "the node's data directory (default: ./tenure-data/ADDRESS)", str, metavar="DIR"),
     Option(
         "--longest-lease",
-        "the longest lease time in use, in seconds; only needed if you increased it after the backup",
+        "the longest lease time that may still be in use, in seconds (default: the longest ever used)",
         seconds(0.0, 604800.0),
         0.0,
         metavar="S",
