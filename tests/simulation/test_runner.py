@@ -21,6 +21,7 @@ def test_failure_includes_the_command_that_reproduces_it(monkeypatch: pytest.Mon
     play = Mock(side_effect=[Counter(), KeyError(), KeyError()])
     monkeypatch.setattr("tests.simulation.raft.run.play", play)
     monkeypatch.setattr(command_line, "faulthandler", Mock())
+    monkeypatch.setattr(command_line, "gc", Mock())
     with pytest.raises(Violation) as failure:
         run_seeds("raft", "storm", [4, 5, 6])
     monkeypatch.setattr(sys, "argv", str(failure.value).partition(f"{REPRODUCE}python -m ")[2].split())

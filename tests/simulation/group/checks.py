@@ -41,6 +41,7 @@ class Checks:
         self._survived: set[str] = set()
         self._held: list[Any] = []
         self._token = 0
+        self._nodes: list[Node] = []
 
     def unsafe(self, text: str) -> None:
         self.failure = self.failure or Violation(f"safety: at {self._world.loop.time():.2f} s, {text}")
@@ -63,6 +64,7 @@ class Checks:
     def _watch_node(self, replica: Replica, node: Node) -> None:
         apply, members, log = node.server.apply, node.raft._members, node.raft._log
         on_members = log.on_members
+        self._nodes.append(node)
 
         def applied(index: int, term: int, command: bytes) -> None:
             apply(index, term, command)
@@ -84,10 +86,23 @@ class Checks:
             self.groups_allowed -= 1
             if self.groups_allowed < 0:
                 self.unsafe(f"a second group formed of {first.names}, after {self.history[0]}")
-            if len(first.names) != replica.config.voters:
+            if len(first.names) != (1 if replica.config.single else replica.config.voters):
                 self.unsafe(f"a group formed with the wrong number of voters: {first.names}")
+            if self.groups:
+                self._start_empty()
         self.groups.append(group)
         self._commit(first)
+
+    def _start_empty(self) -> None:
+        self._world.note("empty group")
+        self._confirmed.clear()
+        self._token = 0
+
+    def member_lists(self) -> list[tuple[str, ...]]:
+        """Return the committed members, and those of each later change that any log has ever held."""
+        nodes = [node for node in self._nodes if [node.server.table.cluster_id] == self.groups[-1:]]
+        lists = [each for node in nodes for each in node.raft._members.lists]
+        return [self.committed.names, *(each.names for each in lists if each.index > self.committed.index)]
 
     def _commit(self, members: MemberList) -> None:
         if members.names != self.committed.names:

@@ -33,7 +33,7 @@ class Client:
         connector = TcpConnector([], NO_SECRETS, discovery=Discovery(DISCOVER, None))
         self.aio = Coordinator(RaftBackend(connector, env=self.host.env(), node_id=name, role=role)).aio
 
-    async def work(self) -> None:
+    async def work(self, pause_s: float = PAUSE_MEAN_S) -> None:
         """Write a new record, and hold the lease for a moment if it is free. Repeat until cancelled."""
         checks, rng = self._world.checks, self.host.rng
         for number in itertools.count():
@@ -48,4 +48,4 @@ class Client:
                     with checks.holding(lease):
                         await asyncio.sleep(rng.expovariate(1 / PAUSE_MEAN_S))
                     await lease.release()
-            await asyncio.sleep(rng.expovariate(1 / PAUSE_MEAN_S))
+            await asyncio.sleep(rng.expovariate(1 / pause_s))

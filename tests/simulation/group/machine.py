@@ -82,6 +82,14 @@ class Machine:
         return self.replica is not None and self.replica.processes.state.ready
 
     @property
+    def is_rollout_ready(self) -> bool:
+        return self.replica is not None and self.replica.processes.state.rollout_ready
+
+    @property
+    def is_running(self) -> bool:
+        return self._booted
+
+    @property
     def is_closing(self) -> bool:
         return self.replica is not None and self.replica.closing_since is not None
 
@@ -147,6 +155,6 @@ class Machine:
 
     def move(self, name: str) -> None:
         """Give the stopped machine another address."""
-        self.world.note(f"move to {name}", self)
+        self.world.note("move", self, "to", name)
         self.host = self.world.host(name)
         self.host.disks["data"] = self.drive

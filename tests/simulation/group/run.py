@@ -12,10 +12,11 @@ from unittest.mock import patch
 from tenure.cluster.platform import machine
 from tests.simulation.cluster.group_settings import GroupSettings, applied_settings
 from tests.simulation.cluster.run import no_collection
-from tests.simulation.group import faults, forming, operations, recovery
+from tests.simulation.group import faults, forming, operations, platform, recovery
 from tests.simulation.group.world import World
 
 PROFILES = {
+    "platform": platform.random_operations,
     "forming": forming.disorderly_start,
     "founding": forming.interrupted_start,
     "split": forming.misleading_discovery,

@@ -58,7 +58,10 @@ class World(SimWorld):
         self._numbers = itertools.count(1)
 
     def _uncaught(self, loop: object, context: dict[str, Any]) -> None:
-        if not isinstance(error := context.get("exception"), Crash):
+        error = context.get("exception")
+        if isinstance(error, Violation):
+            self.checks.failure = self.checks.failure or error
+        elif not isinstance(error, Crash):
             logger.error("%s", context["message"], exc_info=error)
             self.checks.unsafe(f"{context['message']}: {error!r}")
 
