@@ -28,7 +28,7 @@ READY_WITHIN_S = 30.0
 
 def greet(connection: socket.socket) -> Welcome | None:
     """Perform the client handshake and return the node's welcome message."""
-    handshake = DialerHandshake(Hello("client", "bench", os.urandom(16)), None, os.urandom(NONCE_BYTES))
+    handshake = DialerHandshake(Hello("client", "bench", os.urandom(16)), [], os.urandom(NONCE_BYTES))
     connection.sendall(frame(handshake.start()))
     while not handshake.done:
         answer = handshake.receive(read_frame(connection))

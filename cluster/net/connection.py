@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from tenure.cluster._socket import SharedSocket
@@ -285,7 +285,7 @@ async def open_client(
     env: Env,
     address: Address,
     hello: Hello,
-    secret: bytes | None,
+    secrets: Sequence[bytes],
     timeout_s: float,
     tls: Credentials | None = None,
     *,
@@ -304,7 +304,7 @@ async def open_client(
             node belongs to another cluster.
         UsageError: ``hello`` is invalid.
     """
-    handshake = DialerHandshake(hello, secret, env.entropy(NONCE_BYTES))
+    handshake = DialerHandshake(hello, secrets, env.entropy(NONCE_BYTES))
     outcome: asyncio.Future[SocketConnection] = asyncio.get_running_loop().create_future()
 
     def done(pending: HandshakeStream, rest: bytes) -> None:

@@ -20,17 +20,20 @@ all other fields of the first two messages.
 - The acceptor authenticates first, so a dialer never sends its MAC to a side that does not know the secret.
 - With TLS, the transcript also contains the channel binding, which only the two ends of the TLS connection know. A
   man-in-the-middle has two separate TLS connections, and so cannot relay the proofs.
+
+While a secret is being replaced, a role has several. The acceptor then joins one proof for each of its secrets, and
+the dialer answers with the first of its own that is among them. One common secret is thus enough, whichever side dials.
 """
 
 from __future__ import annotations
 
 import hmac
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
-from tenure.cluster.net.secrets import ROLES, Secrets
+from tenure.cluster.net.secrets import ROLES, SECRETS_PER_ROLE_MAX, Secrets
 from tenure.cluster.net.tls import TlsSession
 from tenure.cluster.platform.ports import Hello, Welcome
 from tenure.cluster.protocol.codec import pack, unpack
@@ -41,6 +44,8 @@ from tenure.core.runtime.address import Address
 
 MAGIC: Final = "tenure"
 NONCE_BYTES: Final = 32
+PROOF_BYTES: Final = 32
+FINGERPRINT_BYTES: Final = 4
 ID_BYTES: Final = 16
 ERROR_TEXT_MAX: Final = 300
 # The role of each kind of connection, and the role whose secret it uses.
@@ -52,6 +57,7 @@ _HELLO_MAX_BYTES: Final = HANDSHAKE_MAX_BYTES - 640
 
 _ACCEPTOR_LABEL: Final = b"tenure handshake 1: acceptor\0"
 _DIALER_LABEL: Final = b"tenure handshake 1: dialer\0"
+_FINGERPRINT_LABEL: Final = b"tenure fingerprint 1\0"
 
 # The exception type and the hint for each handshake error code.
 _CODES: Final[Mapping[str, tuple[type[CoordinationError], str]]] = {
@@ -67,7 +73,7 @@ _CODES: Final[Mapping[str, tuple[type[CoordinationError], str]]] = {
     "acceptor-lacks-secret": (AuthenticationError, "configure the same secret on both sides"),
     "secret": (
         AuthenticationError,
-        "configure the same secret on both sides; the secret of one role is not valid for another",
+        "configure the same secret for this role on both sides; while you change it, list the new and the old one",
     ),
     "tls": (
         AuthenticationError,
@@ -108,9 +114,27 @@ class Refused(Exception):
         return self._kind(self.text, self.hint)
 
 
-def prove(secret: bytes | None, label: bytes, shared: bytes) -> bytes:
-    """Return the HMAC that proves knowledge of the secret, or empty bytes if there is no secret."""
-    return b"" if secret is None else hmac.digest(secret, label + shared, "sha256")
+def prove(secret: bytes, label: bytes, shared: bytes) -> bytes:
+    """Return the HMAC that proves knowledge of the secret."""
+    return hmac.digest(secret, label + shared, "sha256")
+
+
+def _proven(secrets: Sequence[bytes], proofs: Sequence[bytes], label: bytes, shared: bytes) -> list[bytes]:
+    """Return the secrets for which there is a proof. Every pair is compared, and in constant time."""
+    return [each for each in secrets for proof in proofs if hmac.compare_digest(proof, prove(each, label, shared))]
+
+
+def fingerprints(secrets: Secrets, cluster_id: str) -> dict[str, tuple[bytes, ...]]:
+    """Return a value for each secret of each role, by which ``doctor`` compares the replicas of one group.
+
+    For guessing a secret, it is of less use than the proof that anyone who connects receives. It differs between roles
+    and groups, so it cannot be computed in advance, and does not show where a secret is reused.
+    """
+    return {
+        role: tuple(prove(each, _FINGERPRINT_LABEL, pack([role, cluster_id]))[:FINGERPRINT_BYTES] for each in listed)
+        for role, listed in secrets.by_role.items()
+        if cluster_id
+    }
 
 
 def transcript(hello: list[Any], challenge: list[Any], channel: TlsSession | None = None) -> bytes:
@@ -229,13 +253,13 @@ class DialerHandshake:
 
     channel: TlsSession | None = None
 
-    def __init__(self, hello: Hello, secret: bytes | None, nonce: bytes, *, expect: str | None = None) -> None:
+    def __init__(self, hello: Hello, secrets: Sequence[bytes], nonce: bytes, *, expect: str | None = None) -> None:
         """``expect`` is the node id that the acceptor must have, or None to accept any node."""
-        if secret == b"":
+        if not all(secrets):
             raise UsageError("the secret is empty", "pass a long random secret, or None")
         self._hello = hello
         self._fields = hello_fields(hello, nonce)
-        self._secret = secret
+        self._secrets = secrets
         self._expect = expect
         self.other: Hello | None = None
         self.welcome: Welcome | None = None
@@ -270,11 +294,11 @@ class DialerHandshake:
             raise Refused("protocol", "the challenge message is malformed")
         node_id, cluster_id, incarnation, nonce, proof, info, level = message
         fault = _invalid_field(node_id, cluster_id, incarnation, nonce, info, level, "peer")
-        if fault is None and type(proof) is not bytes:
+        if fault is None and (type(proof) is not bytes or len(proof) > SECRETS_PER_ROLE_MAX * PROOF_BYTES):
             fault = "proof"
         if fault is not None:
             raise Refused("protocol", f"the challenge has no valid {fault}")
-        self._check_proof(node_id, proof, shared := transcript(self._fields, message, self.channel))
+        mac = self._answer_proof(node_id, proof, transcript(self._fields, message, self.channel))
         if self._hello.role != "peer":
             # Between peers, the cluster id is checked later, after authentication. This lets the other node detect that
             # it has accidentally formed a separate Raft group.
@@ -282,19 +306,25 @@ class DialerHandshake:
         if self._expect is not None and node_id != self._expect:
             raise Refused("identity", f"the node at {self._expect} identifies itself as {node_id}")
         self.other = Hello("peer", node_id, incarnation, cluster_id, info, level)
-        return pack([prove(self._secret, _DIALER_LABEL, shared)])
+        return pack([mac])
 
-    def _check_proof(self, node_id: str, proof: bytes, shared: bytes) -> None:
-        if self._secret is None and proof:
+    def _answer_proof(self, node_id: str, proof: bytes, shared: bytes) -> bytes:
+        """Return this side's MAC. Raises Refused unless the acceptor has proved that it knows one of the secrets."""
+        if not self._secrets and not proof:
+            return b""
+        if not self._secrets:
             raise Refused(
                 "dialer-lacks-secret", f"node {node_id} requires a secret, and {self._hello.node_id} has none"
             )
-        if self._secret is not None and not proof:
+        if not proof:
             raise Refused(
                 "acceptor-lacks-secret", f"{self._hello.node_id} requires a secret, and node {node_id} has none"
             )
-        if not hmac.compare_digest(proof, prove(self._secret, _ACCEPTOR_LABEL, shared)):
+        proofs = [proof[at : at + PROOF_BYTES] for at in range(0, len(proof), PROOF_BYTES)]
+        common = _proven(self._secrets, proofs, _ACCEPTOR_LABEL, shared)
+        if not common:
             raise Refused("secret", _secret_mismatch_message(self._hello, node_id))
+        return prove(common[0], _DIALER_LABEL, shared)
 
     def _welcome_received(self, other: Hello, message: list[Any]) -> None:
         if (
@@ -332,7 +362,7 @@ class AcceptorHandshake:
         self._own = own
         self._fields = challenge_fields(own, nonce)
         self._secrets = secrets
-        self._secret: bytes | None = None
+        self._role_secrets: Sequence[bytes] = ()
         self._accept = accept
         self._welcome = welcome
         self._shared = b""
@@ -379,26 +409,26 @@ class AcceptorHandshake:
             raise Refused(
                 "role-closed", f"node {self._own.node_id} has no secret for the role {role}, so that role is disabled"
             )
-        self._secret = self._secrets.of_role(SECRET_ROLES[role])
+        self._role_secrets = self._secrets.of_role(SECRET_ROLES[role])
         self.other = Hello(role, node_id, incarnation, cluster_id, level=level)
         # Keep ``info`` encoded until the peer has authenticated, because the decoded form can use sixty times as much
         # memory. A client's ``info`` is not used.
         self._info = pack(info if role == "peer" else {})
         self._shared = transcript(message, self._fields, self.channel)
-        self._fields[4] = prove(self._secret, _ACCEPTOR_LABEL, self._shared)
+        self._fields[4] = b"".join(prove(each, _ACCEPTOR_LABEL, self._shared) for each in self._role_secrets)
         return pack(self._fields)
 
     def _proof_received(self, other: Hello, message: list[Any]) -> bytes:
         if len(message) != 1 or type(message[0]) is not bytes:
             raise Refused("protocol", "the proof message is malformed")
         mac = message[0]
-        if self._secret is None and mac:
+        if not self._role_secrets and mac:
             raise Refused(
                 "acceptor-lacks-secret", f"{other.node_id} has a secret, and node {self._own.node_id} has none"
             )
-        if self._secret is not None and not mac:
+        if self._role_secrets and not mac:
             raise Refused("dialer-lacks-secret", f"node {self._own.node_id} has a secret, and {other.node_id} has none")
-        if not hmac.compare_digest(mac, prove(self._secret, _DIALER_LABEL, self._shared)):
+        if self._role_secrets and not _proven(self._role_secrets, [mac], _DIALER_LABEL, self._shared):
             raise Refused("secret", _secret_mismatch_message(other, self._own.node_id))
         self.other = other = replace(other, info=unpack(self._info))
         self._check_certificate(other)

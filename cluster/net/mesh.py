@@ -202,8 +202,8 @@ class Mesh(FrameSink):
         return replace(hello, info={**hello.info, "boot": boot_of(self.boot_key)})
 
     def _new_handshake(self, dialer: Dialer) -> HandshakeStream:
-        secret, nonce = self._secrets.of_role("peer"), self._env.entropy(NONCE_BYTES)
-        handshake = DialerHandshake(self.own_hello(), secret, nonce, expect=dialer.peer)
+        nonce = self._env.entropy(NONCE_BYTES)
+        handshake = DialerHandshake(self.own_hello(), self._secrets.of_role("peer"), nonce, expect=dialer.peer)
         session = session_to(dialer.address, self._tls)
 
         def failed(pending: HandshakeStream, refused: Refused | None) -> None:

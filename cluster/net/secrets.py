@@ -1,4 +1,4 @@
-"""Parses a Raft group's secrets: either one for all roles, or one per role.
+"""Parses a Raft group's secrets: the same for all roles, or separate ones. A role has several while one is replaced.
 
 Secrets never appear in error messages or in a ``repr``.
 """
@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import codecs
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from tenure.cluster.platform.files import read_file
@@ -16,31 +16,43 @@ from tenure.core.errors import UsageError
 ROLES: Final = ("peer", "client", "admin")
 SECRET_MIN_BYTES: Final = 16
 SECRET_MAX_BYTES: Final = 4096
+SECRETS_PER_ROLE_MAX: Final = 4
 # The file size limit, including comments. A longer file is rejected rather than truncated.
 SECRETS_FILE_MAX_BYTES: Final = 4 * SECRET_MAX_BYTES
-_FORMS: Final = f"pass one secret for all roles, or a mapping whose keys are among {', '.join(ROLES)}"
+_FORMS: Final = f"pass a secret or a list of secrets, or a mapping whose keys are among {', '.join(ROLES)}"
+# Any line of a list admits its owner in every role, so it must not be a mistyped 'role: SECRET' or a PEM header.
+_NOT_A_BARE_SECRET: Final = re.compile("|".join([r"[\s:]", *ROLES]), re.IGNORECASE)
 
 
 class Secrets:
-    """The secret that authenticates each role. If there are no secrets, anyone may connect in any role."""
+    """The secrets that authenticate each role, newest first. If there are none, anyone may connect in any role."""
 
-    __slots__ = ("_by_role",)
+    __slots__ = ("by_role",)
 
-    def __init__(self, by_role: Mapping[str, bytes]) -> None:
-        self._by_role = dict(by_role)
+    def __init__(self, pairs: Iterable[tuple[str, bytes]] = ()) -> None:
+        """Take pairs of a role and a secret. Raises UsageError if a role has too many."""
+        self.by_role: dict[str, tuple[bytes, ...]] = {}
+        for role, secret in dict.fromkeys(pairs):
+            self.by_role[role] = (*self.by_role.get(role, ()), secret)
+            if len(self.by_role[role]) > SECRETS_PER_ROLE_MAX:
+                raise UsageError(
+                    f"the role {role} has more than {SECRETS_PER_ROLE_MAX} secrets",
+                    "keep the new secret and the one that it replaces",
+                )
 
     @classmethod
     def of(cls, given: object) -> Secrets:
         """Parse the ``secret`` argument of the public API.
 
         Args:
-            given: None, a mapping from roles to secrets, or a string or bytes in the format of a secret file.
+            given: None, a string or bytes in the format of a secret file, a list of those, or a mapping from roles to
+                a secret or a list of secrets.
 
         Raises:
-            UsageError: the argument has another type, a secret is empty, or a role is unknown.
+            UsageError: the argument has another type, a secret or a list is empty, or a role is unknown.
         """
         if given is None:
-            return cls({})
+            return cls()
         if isinstance(given, Secrets):
             return given
         if isinstance(given, Mapping):
@@ -52,41 +64,46 @@ class Secrets:
                     else "the secret mapping is empty",
                     _FORMS,
                 )
-            return cls({role: _one_line(_as_bytes(value)) for role, value in given.items()})
-        return parse_secrets(_as_bytes(given), "secret", least=1)
+            return cls((role, _one_line(each)) for role, value in given.items() for each in _as_list(value))
+        files = [parse_secrets(each, "secret", least=1) for each in _as_list(given)]
+        return cls(pair for file in files for pair in file.pairs())
+
+    def pairs(self) -> list[tuple[str, bytes]]:
+        return [(role, secret) for role, secrets in self.by_role.items() for secret in secrets]
 
     def __bool__(self) -> bool:
-        return bool(self._by_role)
+        return bool(self.by_role)
 
     def __repr__(self) -> str:
-        return f"Secrets({', '.join(self._by_role) or 'none'})"
+        return f"Secrets({', '.join(self.by_role) or 'none'})"
 
     def named(self, role: str) -> bool:
         """Return whether this role is enabled, because it has a secret or because no role requires one."""
-        return not self._by_role or role in self._by_role
+        return not self.by_role or role in self.by_role
 
-    def of_role(self, role: str) -> bytes | None:
-        """Return the secret of a role, or None if there are no secrets at all.
+    def of_role(self, role: str) -> tuple[bytes, ...]:
+        """Return the secrets of a role, which are none if there are no secrets at all.
 
         Raises:
             UsageError: there are secrets, but none for this role.
         """
-        if not self._by_role:
-            return None
-        if role not in self._by_role:
+        if not self.by_role:
+            return ()
+        if role not in self.by_role:
             raise UsageError(
                 f"there is no secret for the role {role}", f"add a line '{role}: SECRET' to the secret file"
             )
-        return self._by_role[role]
+        return self.by_role[role]
 
     def shortest(self) -> int:
         """Return the length of the shortest secret, in bytes. Raises ValueError if there are none."""
-        return min(map(len, self._by_role.values()))
+        return min(len(secret) for _, secret in self.pairs())
 
 
-NO_SECRETS: Final = Secrets({})
-Secret = bytes | str | Mapping[str, bytes | str] | Secrets | None
-"""The type of the ``secret`` argument: None, one secret for all roles, or a mapping from roles to secrets."""
+NO_SECRETS: Final = Secrets()
+_OneOrMore = bytes | str | Sequence[bytes | str]
+Secret = _OneOrMore | Mapping[str, _OneOrMore] | Secrets | None
+"""The type of the ``secret`` argument: None, the secrets for all roles, or a mapping from roles to their secrets."""
 
 
 def read_secrets(path: str) -> Secrets:
@@ -101,7 +118,7 @@ def read_secrets(path: str) -> Secrets:
 
 
 def parse_secrets(data: bytes, where: str, least: int = SECRET_MIN_BYTES) -> Secrets:
-    """Parse either a single secret on its own line, or lines of the form ``role: secret``.
+    """Parse either secrets for all roles, one per line, or lines of the form ``role: secret``.
 
     Blank lines and lines that start with ``#`` are ignored.
 
@@ -111,34 +128,47 @@ def parse_secrets(data: bytes, where: str, least: int = SECRET_MIN_BYTES) -> Sec
         least: the minimum length of a secret, in bytes.
 
     Raises:
-        UsageError: the data or a secret is too long, a secret is too short, or a line has an unknown or repeated role.
+        UsageError: the data or a secret is too long, a secret is too short, or a line has an unknown role.
     """
     if len(data) > SECRETS_FILE_MAX_BYTES:
         raise UsageError(
             f"{where} is larger than {SECRETS_FILE_MAX_BYTES} bytes",
-            f"keep one line for each of {', '.join(ROLES)}, and shorten the comments",
+            "remove the secrets that are no longer used, and shorten the comments",
         )
     text = _as_text(data)
     if text is None:
-        return Secrets(dict.fromkeys(ROLES, _sized(data.strip(), where, least)))
+        return _for_all_roles([_sized(data.strip(), where, least)])
     numbered = [(number, line.strip()) for number, line in enumerate(text.splitlines(), 1)]
     lines = [(number, line) for number, line in numbered if line and not line.startswith("#")]
     if not lines or (len(lines) == 1 and not re.match(r"\w+\s*:", lines[0][1])):
-        return Secrets(dict.fromkeys(ROLES, _sized("".join(line for _, line in lines).encode(), where, least)))
-    found: dict[str, bytes] = {}
+        return _for_all_roles([_sized("".join(line for _, line in lines).encode(), where, least)])
+    if not any(_NOT_A_BARE_SECRET.search(line) for _, line in lines):
+        # A short line may be the end of one long secret that was wrapped.
+        return _for_all_roles(_sized(line.encode(), f"{where}, line {at}", SECRET_MIN_BYTES) for at, line in lines)
+    found = []
     for number, line in lines:
         name, colon, secret = line.partition(":")
         role = name.strip().lower()
         if not colon or role not in ROLES:
             raise UsageError(
                 f"{where}, line {number} does not start with a role",
-                "write a single secret on its own, or write each line as 'role: SECRET', "
+                "write only secrets without spaces, colons or names of roles, or write each line as 'role: SECRET', "
                 f"where the role is one of {', '.join(ROLES)}",
             )
-        if role in found:
-            raise UsageError(f"{where}, line {number}: the role {role} is repeated", "keep one of the lines")
-        found[role] = _sized(secret.strip().encode(), f"{where}, line {number}", least)
+        found.append((role, _sized(secret.strip().encode(), f"{where}, line {number}", least)))
     return Secrets(found)
+
+
+def _for_all_roles(secrets: Iterable[bytes]) -> Secrets:
+    return Secrets((role, secret) for secret in secrets for role in ROLES)
+
+
+def _as_list(value: object) -> list[bytes]:
+    if not isinstance(value, (list, tuple)):
+        return [_as_bytes(value)]
+    if not value:
+        raise UsageError("the list of secrets is empty", _FORMS)
+    return list(map(_as_bytes, value))
 
 
 def _as_bytes(value: object) -> bytes:

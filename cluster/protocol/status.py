@@ -191,6 +191,7 @@ class NodeStatus(NamedTuple):
     delayed_ms: int = 0
     disk_free_bytes: int | None = None
     disk_total_bytes: int = 0
+    secret_fingerprints: Mapping[str, tuple[bytes, ...]] = {}
 
     clock_ahead_s: float = 0.0
 

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from tenure.cluster.config import NodeConfig
 from tenure.cluster.net import NodeNetwork, memory_pair
+from tenure.cluster.net.handshake import fingerprints
 from tenure.cluster.net.tls import Credentials
 from tenure.cluster.platform import machine
 from tenure.cluster.platform.ports import Connection, Env, Hello, Welcome
@@ -212,6 +213,7 @@ class Node:
             delayed_ms=0 if self.delayed_since is None else int((now - self.delayed_since) * 1000),
             disk_free_bytes=self._disk_free,
             disk_total_bytes=self._disk_total,
+            secret_fingerprints=fingerprints(self._config.secrets, status.cluster_id),
         )
 
     def watch_disk(self) -> None:

@@ -23,7 +23,7 @@ from typing import Any, Final
 
 from tenure.cluster.config import NodeConfig
 from tenure.cluster.net.discovery import parse_discover, parse_names
-from tenure.cluster.net.secrets import ROLES, Secrets
+from tenure.cluster.net.secrets import Secrets
 from tenure.cluster.net.tls import Tls
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Env
@@ -75,10 +75,9 @@ class _Channel(asyncio.Protocol):
 
 def _encode_config(config: NodeConfig) -> dict[str, Any]:
     fields = {field.name: getattr(config, field.name) for field in dataclasses.fields(config)}
-    roles = [role for role in ROLES if config.secrets and config.secrets.named(role)]
     return {
         **{name: str(value) if isinstance(value, Address) else value for name, value in fields.items()},
-        "secrets": {role: (config.secrets.of_role(role) or b"").hex() for role in roles},
+        "secrets": [(role, secret.hex()) for role, secret in config.secrets.pairs()],
         "tls": config.tls and [os.fspath(path) for path in dataclasses.astuple(config.tls)],
         "discover": callable(config.discover) or (config.discover and list(map(str, config.discover))),
         "cluster_id": config.cluster_id.hex(),
@@ -91,7 +90,7 @@ def _decode_config(fields: dict[str, Any], discover: Callable[[], object]) -> No
     decoded: dict[str, Any] = {
         **{name: tuple(value) if isinstance(value, list) else value for name, value in fields.items()},
         **addresses,
-        "secrets": Secrets({role: bytes.fromhex(secret) for role, secret in fields["secrets"].items()}),
+        "secrets": Secrets((role, bytes.fromhex(secret)) for role, secret in fields["secrets"]),
         "tls": fields["tls"] and Tls(*fields["tls"]),
         "discover": discover
         if fields["discover"] is True

@@ -70,7 +70,7 @@ def connect(
             is given and ``TENURE_CONNECT`` is not set, it defaults to ``TENURE_DISCOVER``.
         namespace: separates applications that share a store. Defaults to the one in the URL, or ``"default"``.
         secret: Raft only. The group's shared secret, or a mapping from roles to secrets, from which the client picks
-            the entry for ``role``.
+            the entry for ``role``. While a secret is being changed, pass ``[new, old]`` in its place.
         tls: Raft only. This client's certificate and key, and the certificate authority. By default TLS is off.
         timeout: seconds (0.001 to 1 day) to wait for the first connection. It is also the default timeout of the
             coordinator's methods.

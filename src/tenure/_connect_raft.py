@@ -85,7 +85,8 @@ def join(
             the process.
         node_id: the label that identifies this lease holder in listings and logs. Defaults to ``hostname:pid``.
         secret: the secret shared by all nodes and clients, or a mapping with a separate secret for each of ``"peer"``,
-            ``"client"`` and ``"admin"``.
+            ``"client"`` and ``"admin"``. Use one secret per group. To change it, roll out ``[new, old]`` in its place,
+            and then only the new one.
         tls: the certificate files for TLS. By default, TLS is off.
         insecure: allow other machines to connect although there is neither a secret nor TLS.
         advertise: the address at which the other nodes reach this node, if it differs from ``listen``. With

@@ -229,7 +229,7 @@ LOG_FORMAT = Option("--log-format", "format of the log output on stderr", str, "
 JSON = Option("--json", "print one JSON object instead of text")
 SECRET_FILE = Option(
     "--secret-file",
-    "file with the Raft group's shared secret, or with one 'role: secret' line per role",
+    "file with the Raft group's shared secret, or with 'role: secret' lines; a new secret goes above the old one",
     read_secrets,
     metavar="FILE",
 )

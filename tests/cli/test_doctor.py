@@ -67,6 +67,24 @@ def test_too_few_members_are_reported() -> None:
     assert (severity, "2 members" in text) == ("warning", True)
 
 
+@pytest.mark.parametrize(
+    ("last", "text"),
+    [
+        ((b"new", b"old"), "every replica has the new peer secret"),
+        ((b"new",), "every replica has the new peer secret"),
+        ((b"old",), "and spare:1 may not have the new one"),
+        ((b"old", b"new"), "and spare:1 may not have the new one"),
+        (None, "and spare:1 may not have the new one"),
+    ],
+)
+def test_the_old_secret_can_go_once_every_replica_has_the_new_one(last: tuple[bytes, ...] | None, text: str) -> None:
+    nodes = dict.fromkeys(ADDRESSES, HEALTHY._replace(secret_fingerprints={"peer": (b"new", b"old")}))
+    others = {} if last is None else {"spare:1": HEALTHY._replace(secret_fingerprints={"peer": last})}
+    state = GroupState(ADDRESSES, nodes, [], others=others, spares=["spare:1"])
+    (finding,) = [finding for check in CHECKS for finding in check(state) if "secret" in finding.text]
+    assert text in finding.text
+
+
 def test_nearly_expired_lease_is_reported() -> None:
     def lease(name: str, expires_in: float, session: int) -> tenure.types.LeaseInfo:
         return tenure.types.LeaseInfo(name, 0, 1, "web-1:1", expires_in, 60 - expires_in, 60.0, 1, session, False)

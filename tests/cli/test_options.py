@@ -105,7 +105,7 @@ def test_addresses_are_validated_and_deduplicated() -> None:
 def test_a_secret_file_is_read_and_never_shown(tmp_path: Path) -> None:
     path = tmp_path / "secret"
     path.write_text("0123456789abcdef\n")
-    assert read_secrets(str(path)).of_role("peer") == b"0123456789abcdef"
+    assert read_secrets(str(path)).of_role("peer") == (b"0123456789abcdef",)
     path.write_text("hush")
     with pytest.raises(UsageError, match="the secret is 4 bytes long") as caught:
         read_secrets(str(path))
@@ -119,7 +119,7 @@ def test_oversized_secret_file_is_rejected_not_truncated(tmp_path: Path) -> None
     last = b"\nadmin: " + b"a" * 32
     fill = b"peer: " + b"p" * 16 + b"\n#"
     path.write_bytes(fill + b"#" * (SECRETS_FILE_MAX_BYTES - len(fill) - len(last)) + last)
-    assert read_secrets(str(path)).of_role("admin") == b"a" * 32
+    assert read_secrets(str(path)).of_role("admin") == (b"a" * 32,)
     path.write_bytes(path.read_bytes() + b"a")
     with pytest.raises(UsageError, match=rf"secret' is larger than {SECRETS_FILE_MAX_BYTES} bytes"):
         read_secrets(str(path))

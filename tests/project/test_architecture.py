@@ -171,14 +171,14 @@ def test_macs_are_computed_in_one_module_and_compared_in_constant_time() -> None
     calls = [node for node in nodes(handshake) if isinstance(node, ast.Call)]
     constant = [each for each in calls if ast.unparse(each.func) == "hmac.compare_digest"]
     received = {ast.unparse(each.args[0]) for each in constant}
-    assert received == {"proof", "mac"}
+    assert received == {"proof"}
     assert all(ast.unparse(each.args[1]).startswith("prove(") for each in constant)
     compared = [
         f"{handshake}:{node.lineno}: {ast.unparse(node)}"
         for node in nodes(handshake)
         if isinstance(node, ast.Compare)
         for text in map(ast.unparse, [node.left, *node.comparators])
-        if text in received or "prove(" in text
+        if text in ("proof", "proofs", "mac") or "prove(" in text
     ]
     assert not compared, compared
 

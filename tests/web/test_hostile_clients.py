@@ -167,7 +167,7 @@ def test_servers_exit_on_sigterm_despite_stalled_clients(group: NodeGroup, tmp_p
 def terminate_beside_stalled_clients(group: NodeGroup, tmp_path: Path, metrics_port: int, within_s: float) -> None:
     (node,) = group.nodes
     node_port = int(node.address.split(":")[1])
-    hello = frame(DialerHandshake(Hello("client", "deaf", b"I" * 16), None, b"N" * 32).start()) + frame(pack([b""]))
+    hello = frame(DialerHandshake(Hello("client", "deaf", b"I" * 16), [], b"N" * 32).start()) + frame(pack([b""]))
     post = (
         b"POST /api/revoke HTTP/1.1\r\nHost: a\r\nAuthorization: Basic YWRtaW46YQ==\r\n"
         b"X-Tenure: 1\r\nContent-Length: 9\r\n\r\n{"

@@ -63,8 +63,9 @@ class TcpConnector(Connector):
     async def open(
         self, env: Env, address: str, hello: Hello, server_name: str | None = None
     ) -> tuple[Connection, Welcome]:
-        secret, target = self._secrets.of_role(SECRET_ROLES[hello.role]), Address.parse(address)
-        return await open_client(env, target, hello, secret, self._timeout_s, self._tls, server_name=server_name)
+        secrets = self._secrets.of_role(SECRET_ROLES[hello.role])
+        target = Address.parse(address)
+        return await open_client(env, target, hello, secrets, self._timeout_s, self._tls, server_name=server_name)
 
 
 def parse_endpoints(endpoints: object) -> list[str]:

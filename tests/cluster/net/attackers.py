@@ -55,7 +55,7 @@ def authenticated(address: str, number: int, secret: bytes | None = None) -> tup
     """Connect and complete a client handshake. Returns the socket and the epoch."""
     caller = call(address)
     hello = Hello("client", f"hostile:{number}", b"hostile%09d" % number)
-    handshake = DialerHandshake(hello, secret, os.urandom(NONCE_BYTES))
+    handshake = DialerHandshake(hello, [] if secret is None else [secret], os.urandom(NONCE_BYTES))
     with _closed_on_error(caller):
         caller.sendall(frame(handshake.start()))
         while not handshake.done:

@@ -181,7 +181,9 @@ class Raw:
 
     async def shake(self, hello: Hello, secret: bytes | None = SECRET) -> None:
         """Complete a valid handshake, so that the test can misbehave afterward."""
-        handshake = DialerHandshake(hello, secret, threading.get_ident().to_bytes(NONCE_BYTES, "big"))
+        handshake = DialerHandshake(
+            hello, [] if secret is None else [secret], threading.get_ident().to_bytes(NONCE_BYTES, "big")
+        )
         await self.send(frame(handshake.start()))
         while not handshake.done:
             answer = handshake.receive(await self.frame())

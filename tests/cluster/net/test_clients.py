@@ -27,7 +27,7 @@ TIMEOUT_S = 30.0
 
 
 async def opened(env: RealEnv, address: str, **more: object) -> tuple[Connection, list[bytes], list[str]]:
-    connection, _ = await open_client(env, Address.parse(address), client(**more), SECRET, TIMEOUT_S)  # type: ignore[arg-type]
+    connection, _ = await open_client(env, Address.parse(address), client(**more), [SECRET], TIMEOUT_S)  # type: ignore[arg-type]
     data: list[bytes] = []
     ends: list[str] = []
     connection.on_data = data.append
@@ -39,7 +39,7 @@ async def opened(env: RealEnv, address: str, **more: object) -> tuple[Connection
 def test_client_connects_and_exchanges_data(plain: bool) -> None:
     async def work(env: RealEnv) -> None:
         (node,) = await mesh(env, 1, cluster_id=b"C" * 16)
-        connection, welcome = await open_client(env, Address.parse(node.address), client(), SECRET, TIMEOUT_S)
+        connection, welcome = await open_client(env, Address.parse(node.address), client(), [SECRET], TIMEOUT_S)
         assert (welcome.node_id, welcome.cluster_id, welcome.epoch) == (node.address, b"C" * 16, 3)
         assert node.clients[0].hello == connection.hello == client()
         data: list[bytes] = []
@@ -73,7 +73,7 @@ def test_push_immediately_after_welcome_is_not_lost() -> None:
 
         node.net.on_client = push
         # Use a task, so that the loop runs between the handshake and setting the callbacks.
-        task = asyncio.ensure_future(open_client(env, Address.parse(node.address), client(), SECRET, TIMEOUT_S))
+        task = asyncio.ensure_future(open_client(env, Address.parse(node.address), client(), [SECRET], TIMEOUT_S))
         await until(task.done, "open")
         connection, _ = task.result()
         data: list[bytes] = []
@@ -114,7 +114,7 @@ def test_rejected_handshake_raises_matching_error(
     async def work(env: RealEnv) -> None:
         (node,) = await mesh(env, 1, cluster_id=b"C" * 16)
         with pytest.raises(error, match=text):
-            await open_client(env, Address.parse(node.address), hello, secret, TIMEOUT_S)
+            await open_client(env, Address.parse(node.address), hello, [] if secret is None else [secret], TIMEOUT_S)
         assert not node.clients
         if error is AuthenticationError:
             await until(
@@ -132,7 +132,7 @@ def test_client_with_secret_rejects_node_without_secret() -> None:
     async def work(env: RealEnv) -> None:
         (node,) = await mesh(env, 1, secret=None)
         with pytest.raises(AuthenticationError, match="has none"):
-            await open_client(env, Address.parse(node.address), client(), SECRET, TIMEOUT_S)
+            await open_client(env, Address.parse(node.address), client(), [SECRET], TIMEOUT_S)
         assert not node.clients
         await node.stop()
 
@@ -143,15 +143,15 @@ def test_refused_unresolvable_and_unresponsive_addresses() -> None:
     async def work(env: RealEnv) -> None:
         (free,) = addresses(1)
         with pytest.raises(OSError, match=r"[Rr]efused|Connect call failed"):
-            await open_client(env, Address.parse(free), client(), SECRET, TIMEOUT_S)
+            await open_client(env, Address.parse(free), client(), [SECRET], TIMEOUT_S)
         for name in ("no-such-host.invalid:1", "a..b:1"):
             with pytest.raises(OSError, match=r".+"):
-                await open_client(env, Address.parse(name), client(), SECRET, TIMEOUT_S)
+                await open_client(env, Address.parse(name), client(), [SECRET], TIMEOUT_S)
         # The kernel accepts this connection, but no process ever responds.
         with socket.create_server(("127.0.0.1", 0)) as silent:
             at = Address("127.0.0.1", silent.getsockname()[1])
             with pytest.raises(TimeoutError, match=r"within 0\.2 s"):
-                await open_client(env, at, client(), SECRET, 0.2)
+                await open_client(env, at, client(), [SECRET], 0.2)
 
     run(work)
 
@@ -171,7 +171,7 @@ def test_non_tenure_server_is_detected(answer: bytes, error: type[Exception]) ->
         server = await asyncio.start_server(reply, "127.0.0.1", 0)
         port = server.sockets[0].getsockname()[1]
         with pytest.raises(error):
-            await open_client(env, Address("127.0.0.1", port), client(), SECRET, TIMEOUT_S)
+            await open_client(env, Address("127.0.0.1", port), client(), [SECRET], TIMEOUT_S)
         server.close()
 
     run(work)
@@ -181,7 +181,7 @@ def test_a_cancelled_caller_leaves_nothing_open() -> None:
     async def work(env: RealEnv) -> None:
         (node,) = await mesh(env, 1)
         for turns in range(12):
-            task = asyncio.ensure_future(open_client(env, Address.parse(node.address), client(), SECRET, TIMEOUT_S))
+            task = asyncio.ensure_future(open_client(env, Address.parse(node.address), client(), [SECRET], TIMEOUT_S))
             for _ in range(turns):
                 await asyncio.sleep(0)
             task.cancel()
@@ -203,7 +203,7 @@ def test_connection_limit_rejects_clients_but_not_peers(monkeypatch: pytest.Monk
         await one.net.start()
         kept = [await opened(env, one.address) for _ in range(2)]
         with pytest.raises(ConnectionRefusedError, match="its limit of 2 connections"):
-            await open_client(env, Address.parse(one.address), client(), SECRET, TIMEOUT_S)
+            await open_client(env, Address.parse(one.address), client(), [SECRET], TIMEOUT_S)
         await two.net.start()
         await until(lambda: one.is_up(two.address), "the peer is accepted despite the client limit")
         kept[0][0].close()

@@ -54,7 +54,7 @@ async def main(env):
         os.close(descriptor)
     resource.setrlimit(resource.RLIMIT_NOFILE, (limit + 200, hard))
     await until(lambda: len(node.net._pending_handshakes) == 30, "all who waited are let in afterwards")
-    connection, _ = await open_client(env, at, client(), SECRET, 30.0)
+    connection, _ = await open_client(env, at, client(), [SECRET], 30.0)
     data = []
     connection.on_data = data.append
     connection.write(b"back")
@@ -126,7 +126,7 @@ async def main(env):
     for descriptor in spare:
         os.close(descriptor)
     for number in range(3):
-        connection, _ = await open_client(env, at, client(), SECRET, 30.0)
+        connection, _ = await open_client(env, at, client(), [SECRET], 30.0)
         data = []
         connection.on_data = data.append
         connection.write(b"me")

@@ -16,11 +16,12 @@ from tenure.cluster.net.handshake import (
     AcceptorHandshake,
     DialerHandshake,
     Refused,
+    fingerprints,
     hello_fields,
     prove,
     transcript,
 )
-from tenure.cluster.net.secrets import Secret, Secrets
+from tenure.cluster.net.secrets import SECRETS_PER_ROLE_MAX, Secret, Secrets
 from tenure.cluster.platform.ports import Hello, Welcome
 from tenure.cluster.protocol.codec import pack, unpack
 from tenure.cluster.protocol.limits import HANDSHAKE_MAX_BYTES, PROTOCOL_VERSION
@@ -44,7 +45,7 @@ def nonce(number: int) -> bytes:
 
 
 def dialer(hello: Hello = CLIENT, secret: bytes | None = SECRET, number: int = 1, **more: Any) -> DialerHandshake:
-    return DialerHandshake(hello, secret, nonce(number), **more)
+    return DialerHandshake(hello, [] if secret is None else [secret], nonce(number), **more)
 
 
 def acceptor(
@@ -94,6 +95,44 @@ def test_both_sides_learn_who_the_other_is(hello: Hello, secret: bytes | None) -
     assert two.other == hello
     assert one.other == NODE
     assert one.welcome == Welcome(NODE.node_id, NODE.cluster_id, 7, "10.0.0.9:1")
+
+
+LISTS = [[b"old"], [b"new", b"old"], [b"new"], [b"a", b"b", b"c", b"new"]]
+
+
+@pytest.mark.parametrize("ours", LISTS)
+@pytest.mark.parametrize("theirs", LISTS)
+def test_sides_connect_exactly_if_they_share_a_secret(ours: list[bytes], theirs: list[bytes]) -> None:
+    one = DialerHandshake(CLIENT, ours, nonce(1))
+    two = acceptor(secret=theirs)
+    if set(ours) & set(theirs):
+        shake(one, two)
+        assert two.done
+    else:
+        assert [each.code for each in refusals(one, two)] == ["secret", "secret"]
+        assert not one.sent_last_message
+
+
+@pytest.mark.parametrize("part", [slice(32), slice(32, 64), slice(64)])
+def test_none_of_several_proofs_can_be_reflected(part: slice) -> None:
+    two = acceptor(secret=[b"new", b"old"])
+    challenge = unpack(two.receive(dialer().start()) or b"")
+    with pytest.raises(Refused, match="different secrets"):
+        two.receive(pack([challenge[4][part]]))
+
+
+def test_an_acceptor_cannot_try_more_secrets_than_a_role_may_have() -> None:
+    one = dialer()
+    challenge = unpack(acceptor().receive(one.start()) or b"")
+    challenge[4] += bytes(SECRETS_PER_ROLE_MAX * 32)
+    with pytest.raises(Refused, match="no valid proof"):
+        one.receive(pack(challenge))
+
+
+def test_fingerprints_of_one_secret_differ_between_roles_and_groups() -> None:
+    secrets = Secrets.of(SECRET)
+    assert len({each for group in ("aa", "bb") for each in fingerprints(secrets, group).values()}) == 6
+    assert fingerprints(secrets, "") == {}
 
 
 def test_lower_id_peer_must_confirm_connection() -> None:

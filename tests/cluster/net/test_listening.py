@@ -32,7 +32,7 @@ def has_ipv6() -> bool:
 
 
 async def is_reached(env: RealEnv, address: str) -> bool:
-    connection, _ = await open_client(env, Address.parse(address), client(), SECRET, 30.0)
+    connection, _ = await open_client(env, Address.parse(address), client(), [SECRET], 30.0)
     data: list[bytes] = []
     ends: list[str] = []
     connection.on_data = data.append
@@ -253,7 +253,7 @@ def test_sockets_enable_nodelay_and_keepalive(plain: bool) -> None:
         (name,) = addresses(1)
         node = Node(env, name)
         await node.net.start()
-        connection, _ = await open_client(env, Address.parse(name), client(), SECRET, 30.0)
+        connection, _ = await open_client(env, Address.parse(name), client(), [SECRET], 30.0)
         theirs = node.clients[0].transport.get_extra_info("socket")  # type: ignore[attr-defined]
         # Only Linux has shared sockets.
         ours = connection._socket.fd if isinstance(connection, SharedConnection) else theirs.fileno()
@@ -326,7 +326,7 @@ def test_a_listener_closed_during_a_shortage_stays_closed(monkeypatch: pytest.Mo
         env.call_later(0.3, turned.set_result, None)
         await turned
         with pytest.raises(OSError, match=r"[Rr]efused|Connect call failed"):
-            await open_client(env, Address.parse(name), client(), SECRET, 30.0)
+            await open_client(env, Address.parse(name), client(), [SECRET], 30.0)
 
     run(work)
 

@@ -93,7 +93,7 @@ def test_slow_readers_are_closed_when_total_exceeds_budget(
             await raw.shake(client(f"deaf:{number}"))
         await until(lambda: len(node.clients) == 8, "the connections are accepted")
         reader: list[bytes] = []
-        connection, _ = await open_client(env, Address.parse(node.address), client(), SECRET, 8.0)
+        connection, _ = await open_client(env, Address.parse(node.address), client(), [SECRET], 8.0)
         connection.on_data = reader.append
         sent: dict[Connection, int] = dict.fromkeys(node.clients[:8], 0)
         for _ in range(10):

@@ -82,7 +82,7 @@ def test_unauthenticated_hello_uses_bounded_memory(role: str) -> None:
         assert tracemalloc.get_traced_memory()[0] < len(waiting) * 4 * HANDSHAKE_MAX_BYTES
     finally:
         tracemalloc.stop()
-    dialer, acceptor = DialerHandshake(hello, b"s" * 16, b"n" * NONCE_BYTES), accepting()
+    dialer, acceptor = DialerHandshake(hello, [b"s" * 16], b"n" * NONCE_BYTES), accepting()
     acceptor.receive(dialer.receive(acceptor.receive(dialer.start()) or b"") or b"")
     # A client's info is discarded. A peer's info is decoded once it has authenticated.
     assert [each.info for each in hellos] == [hello.info if role == "peer" else {}]

@@ -36,12 +36,12 @@ def test_secret_is_valid_only_for_its_role(caplog: pytest.LogCaptureFixture) -> 
             for shown in ROLES:
                 hello, secret = hello_of(role, high), SECRETS[shown].encode()
                 if role == shown:
-                    connection, welcome = await open_client(env, at, hello, secret, 8.0)
+                    connection, welcome = await open_client(env, at, hello, [secret], 8.0)
                     assert welcome.node_id == low
                     connection.close()
                     continue
                 with pytest.raises(AuthenticationError, match=f"different secrets for the role {role}"):
-                    await open_client(env, at, hello, secret, 8.0)
+                    await open_client(env, at, hello, [secret], 8.0)
         await node.stop()
 
     with caplog.at_level(logging.DEBUG):
@@ -66,8 +66,8 @@ def test_role_without_secret_is_disabled(caplog: pytest.LogCaptureFixture) -> No
         at = Address.parse(node.address)
         for secret in (SECRETS["admin"].encode(), SECRETS["client"].encode(), None):
             with pytest.raises(AuthenticationError, match="no secret for the role admin"):
-                await open_client(env, at, ADMIN, secret, 8.0)
-        connection, _ = await open_client(env, at, client(), SECRETS["client"].encode(), 8.0)
+                await open_client(env, at, ADMIN, [] if secret is None else [secret], 8.0)
+        connection, _ = await open_client(env, at, client(), [SECRETS["client"].encode()], 8.0)
         connection.close()
         await until(lambda: len(node.ends) == 1, "gone")
         await node.stop()
@@ -79,8 +79,8 @@ def test_role_without_secret_is_disabled(caplog: pytest.LogCaptureFixture) -> No
 
 def test_one_secret_serves_every_role() -> None:
     secrets = Secrets.of("one for all of them")
-    assert {secrets.of_role(role) for role in ROLES} == {b"one for all of them"}
-    assert all(Secrets.of(None).of_role(role) is None for role in ROLES)
+    assert {secrets.of_role(role) for role in ROLES} == {(b"one for all of them",)}
+    assert all(Secrets.of(None).of_role(role) == () for role in ROLES)
     assert not Secrets.of(None)
 
 
@@ -103,7 +103,7 @@ def test_a_node_needs_the_secret_of_peers() -> None:
 
 
 def test_a_file_holds_one_secret_or_one_for_each_role() -> None:
-    assert parse_secrets(b"  correct horse battery\n", "f").of_role("admin") == b"correct horse battery"
+    assert parse_secrets(b"  correct horse battery\n", "f").of_role("admin") == (b"correct horse battery",)
     text = (
         b"# of the raft group\npeer: "
         + b"p" * 16
@@ -114,7 +114,7 @@ def test_a_file_holds_one_secret_or_one_for_each_role() -> None:
         + b"\n"
     )
     secrets = parse_secrets(text, "f")
-    assert [secrets.of_role(role) for role in ROLES] == [b"p" * 16, b"c" * 32, b"a" * SECRET_MAX_BYTES]
+    assert [secrets.of_role(role) for role in ROLES] == [(b"p" * 16,), (b"c" * 32,), (b"a" * SECRET_MAX_BYTES,)]
     assert parse_secrets(b"client: " + b"c" * 16, "f").named("client")
     assert not parse_secrets(b"client: " + b"c" * 16, "f").named("admin")
 
@@ -132,8 +132,10 @@ def test_a_file_holds_one_secret_or_one_for_each_role() -> None:
             b"# hunter2\n\npear: hunter2hunter2hunter2\nclient: hunter2hunter2hunter2\n",
             "f, line 3 does not start with a role",
         ),
-        (b"hunter2hunter2hunter2\nhunter2hunter2hunter2\n", "f, line 1 does not start with a role"),
-        (b"peer: hunter2hunter2hunter2\npeer: hunter2hunter2hunter2\n", "line 2: the role peer is repeated"),
+        (b"peer=hunter2hunter2hunter2\nclient=hunter2hunter2hunter2\n", "f, line 1 does not start with a role"),
+        (b"hunter2hunter2hunter2\nclient: hunter2hunter2hunter2\n", "f, line 1 does not start with a role"),
+        (b"-----BEGIN PRIVATE KEY-----\nhunter2hunter2hunter2\n", "f, line 1 does not start with a role"),
+        (b"".join(b"peer: hunter2hunter2hunter%d\n" % n for n in range(5)), "the role peer has more than 4 secrets"),
     ],
 )
 @pytest.mark.shows("G3")
@@ -152,22 +154,34 @@ def test_secret_file_tolerates_editor_encodings(encoding: str, line_end: str) ->
     """A byte order mark, a capitalized role or a comment must not turn the file into one secret for all roles."""
     roles = line_end.join(["# keep this safe", "Peer: " + "p" * 16, "CLIENT: " + "c" * 16, ""]).encode(encoding)
     secrets = parse_secrets(roles, "f")
-    assert (secrets.of_role("peer"), secrets.of_role("client"), secrets.named("admin")) == (b"p" * 16, b"c" * 16, False)
+    assert secrets.pairs() == [("peer", b"p" * 16), ("client", b"c" * 16)]
     alone = line_end.join(["", "# keep this safe", " " + "s" * 16, ""]).encode(encoding)
-    assert {parse_secrets(alone, "f").of_role(role) for role in ROLES} == {b"s" * 16}
+    assert {parse_secrets(alone, "f").of_role(role) for role in ROLES} == {(b"s" * 16,)}
 
 
 def test_secret_argument_accepts_file_contents() -> None:
     text = "peer: one secret\nclient: another\n"
     for given in (text, text.encode()):
-        assert Secrets.of(given).of_role("client") == b"another"
+        assert Secrets.of(given).of_role("client") == (b"another",)
     for given in ("one for all\n", b"one for all\n", "one for all"):
-        assert Secrets.of(given).of_role("client") == b"one for all"
-    assert Secrets.of({"peer": "one for peers\n"}).of_role("peer") == b"one for peers"
+        assert Secrets.of(given).of_role("client") == (b"one for all",)
+    assert Secrets.of({"peer": "one for peers\n"}).of_role("peer") == (b"one for peers",)
     with pytest.raises(UsageError, match="several lines"):
         Secrets.of({"peer": text})
 
 
+def test_every_form_takes_a_new_and_an_old_secret() -> None:
+    new = "n" * 16
+    old = "o" * 16
+    for given in ([new, old, new], f"{new}\n# until May\n{old}\n", {"peer": (new, old)}, f"peer: {new}\npeer: {old}"):
+        assert Secrets.of(given).of_role("peer") == (new.encode(), old.encode())
+
+
+def test_the_short_end_of_a_wrapped_secret_is_no_secret_of_its_own() -> None:
+    with pytest.raises(UsageError, match="line 2: the secret is 4 bytes long"):
+        Secrets.of("x" * 64 + "\nxx==")
+
+
 def test_binary_data_is_a_single_secret() -> None:
     data = b"\x80peer: \n\x01\x02client\n" + bytes(range(16))
-    assert parse_secrets(data, "f").of_role("admin") == data
+    assert parse_secrets(data, "f").of_role("admin") == (data,)

@@ -206,7 +206,7 @@ def test_plain_connection_is_used_if_sharing_is_unsupported(monkeypatch: pytest.
 
     async def work(env: RealEnv) -> None:
         (node,) = await mesh(env, 1)
-        connection, _ = await open_client(env, Address.parse(node.address), client(), SECRET, 30.0)
+        connection, _ = await open_client(env, Address.parse(node.address), client(), [SECRET], 30.0)
         assert isinstance(connection, SocketConnection)
         assert connection.ask({}, NUMBER, REQUEST, frame(b"question"), 100) is None
         data: list[bytes] = []
@@ -225,7 +225,7 @@ def test_plain_connection_is_used_if_sharing_is_unsupported(monkeypatch: pytest.
 def test_a_forked_child_keeps_no_copy_of_the_connection() -> None:
     async def work(env: RealEnv) -> None:
         (node,) = await mesh(env, 1)
-        connection, _ = await open_client(env, Address.parse(node.address), client(), SECRET, 30.0)
+        connection, _ = await open_client(env, Address.parse(node.address), client(), [SECRET], 30.0)
         assert isinstance(connection, SharedConnection)
         child = os.fork()
         if not child:

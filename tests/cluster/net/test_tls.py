@@ -58,7 +58,9 @@ def plain(request: pytest.FixtureRequest) -> bool:
 async def opened(
     env: RealEnv, node: Node, tls: Credentials | None, secret: bytes | None = SECRET
 ) -> tuple[Connection, list[bytes]]:
-    connection, _ = await open_client(env, Address.parse(node.address), client(), secret, 8.0, tls)
+    connection, _ = await open_client(
+        env, Address.parse(node.address), client(), [] if secret is None else [secret], 8.0, tls
+    )
     data: list[bytes] = []
     connection.on_data = data.append
     connection.on_closed = lambda reason: None
@@ -187,7 +189,7 @@ def test_client_certificate_cannot_act_as_peer(
         await node.net.start()
         at, hello = Address.parse(low), Hello("peer", high, b"P" * 16)
         with pytest.raises(AuthenticationError, match=f"is not valid for the host '{HOST}'"):
-            await open_client(env, at, hello, None, 30.0, credentials["client"])
+            await open_client(env, at, hello, [], 30.0, credentials["client"])
         assert not node.events
         await node.stop()
 
@@ -281,7 +283,7 @@ def test_handshake_relayed_between_tls_connections_is_rejected(
         server = await loop.create_server(lambda: Between(None), HOST, 0, ssl=context)
         port = server.sockets[0].getsockname()[1]
         with pytest.raises(AuthenticationError, match="different secrets"):
-            await open_client(env, Address(HOST, port), client(), SECRET, 30.0, credentials["client"])
+            await open_client(env, Address(HOST, port), client(), [SECRET], 30.0, credentials["client"])
         server.close()
         await asyncio.gather(*upstream)
         assert not node.clients
@@ -345,7 +347,7 @@ def test_shared_name_is_accepted_for_any_node(ours: Authority) -> None:
         await is_served(env, nodes[0], caller)
         caller.shared_names = frozenset()
         at = Address.parse(nodes[0].address)
-        connection, _ = await open_client(env, at, client(), SECRET, 30.0, caller, server_name="shop")
+        connection, _ = await open_client(env, at, client(), [SECRET], 30.0, caller, server_name="shop")
         connection.close()
         for node in nodes:
             await node.stop()
@@ -359,7 +361,7 @@ def test_unix_sockets_have_no_tls(tmp_path: Path, credentials: dict[str, Credent
         path = Address(path=str(tmp_path / "door"))
         node = Node(env, name, listen=[Address.parse(name), path], tls=credentials["node"])
         await node.net.start()
-        connection, _ = await open_client(env, path, client(), SECRET, 30.0, credentials["client"])
+        connection, _ = await open_client(env, path, client(), [SECRET], 30.0, credentials["client"])
         connection.close()
         await is_served(env, node, credentials["client"])
         await node.stop()
@@ -431,7 +433,7 @@ def test_tls_client_never_falls_back_to_plaintext(credentials: dict[str, Credent
         server = await asyncio.get_running_loop().create_server(Downgrader, HOST, 0)
         at = Address(HOST, server.sockets[0].getsockname()[1])
         with pytest.raises(AuthenticationError, match="does not use TLS"):
-            await open_client(env, at, client(), None, 30.0, credentials["client"])
+            await open_client(env, at, client(), [], 30.0, credentials["client"])
         server.close()
         assert b"tenure" not in b"".join(received)
         assert all(data[:2] == b"\x16\x03" for data in received)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 from tenure.cli.findings import CLOCK_SKEW_MAX_S, Finding
 from tenure.cli.group.access import census_of, open_at
 from tenure.cluster.group.policy import dominant_zone
+from tenure.cluster.net.secrets import ROLES
 from tenure.cluster.protocol.limits import (
     CLIENTS_INPUT_MAX_BYTES,
     CLIENTS_OUTPUT_MAX_BYTES,
@@ -41,6 +42,7 @@ class GroupState:
         leases: the leases that are currently held.
         voters: the number of voters that a managed group keeps, or 0 for a static group.
         others: the status of each replica that responded but is no member, by address.
+        spares: the addresses of the other replicas that the leader knows, whether they responded or not.
     """
 
     members: Sequence[str]
@@ -48,6 +50,15 @@ class GroupState:
     leases: Sequence[LeaseInfo]
     voters: int = 0
     others: Mapping[str, NodeStatus] = field(default_factory=dict)
+    spares: Sequence[str] = ()
+
+    @property
+    def replicas(self) -> dict[str, NodeStatus]:
+        return {**self.nodes, **self.others}
+
+    @property
+    def unchecked(self) -> list[str]:
+        return [each for each in (*self.members, *self.spares) if each not in self.nodes and each not in self.others]
 
 
 def examine(args: argparse.Namespace) -> list[Finding]:
@@ -58,6 +69,7 @@ def examine(args: argparse.Namespace) -> list[Finding]:
 def _gather(args: argparse.Namespace) -> GroupState:
     census = census_of(args)
     leases: list[LeaseInfo] = []
+    replicas: list[str] = []
     if census.group.has_quorum:
         with open_at(args, census) as coordinator:
             leases = list(coordinator.leases())
@@ -67,13 +79,12 @@ def _gather(args: argparse.Namespace) -> GroupState:
     members = census.group.voting_members
     found = {node.node_id: node for node in census.nodes.values()}
     nodes = {address: found.pop(address) for address in members if address in found}
-    return GroupState(members, nodes, leases, census.voters, found)
+    return GroupState(members, nodes, leases, census.voters, found, [each for each in replicas if each not in members])
 
 
 def _unchecked(state: GroupState) -> Iterator[Finding]:
-    for address in state.members:
-        if address not in state.nodes:
-            yield Finding("notice", f"node {address} did not respond, so it was not checked", "start it if it is down")
+    for address in state.unchecked:
+        yield Finding("notice", f"node {address} did not respond, so it was not checked", "start it if it is down")
 
 
 def _number_of_members(state: GroupState) -> Iterator[Finding]:
@@ -98,7 +109,7 @@ def _kind(voters: int) -> str:
 
 
 def _settings(state: GroupState) -> Iterator[Finding]:
-    for address, node in {**state.nodes, **state.others}.items():
+    for address, node in state.replicas.items():
         if (wanted := node.report.wanted_voters) != state.voters:
             text = f"{address} is configured for {_kind(wanted)}, but follows {_kind(state.voters)}"
             options = f"--discover and --voters {state.voters}" if state.voters else "--peers"
@@ -183,6 +194,31 @@ def _exposed(state: GroupState) -> Iterator[Finding]:
             yield Finding("warning", text, "start every node with --tls-cert, --tls-key and --tls-ca")
 
 
+def _secrets(state: GroupState) -> Iterator[Finding]:
+    roles_by_lacking = defaultdict(list)
+    for role in ROLES:
+        if (lacking := _without_new_secret(state, role)) is not None:
+            roles_by_lacking[lacking].append(role)
+    for lacking, roles in roles_by_lacking.items():
+        secret = "secret" if len(roles) == len(ROLES) else f"{' and '.join(roles)} secret"
+        if lacking:
+            text = f"the {secret} is being changed, and {', '.join(lacking)} may not have the new one"
+            yield Finding("warning", text, "keep the old secret until every replica runs with the new one listed first")
+        else:
+            text = f"every replica has the new {secret}, which is listed first"
+            yield Finding("notice", text, "once the programs that only connect have it too, remove the old one")
+
+
+def _without_new_secret(state: GroupState, role: str) -> tuple[str, ...] | None:
+    """Return the replicas that are not known to list a role's new secret first, or None if it is not being changed."""
+    youngest_first = sorted(state.replicas.items(), key=lambda item: -item[1].report.started_at)
+    listed = {address: node.secret_fingerprints.get(role, ()) for address, node in youngest_first}
+    new = next((secrets[0] for secrets in listed.values() if len(secrets) > 1), None)
+    if new is None:
+        return None
+    return tuple(sorted([*state.unchecked, *(address for address in listed if listed[address][:1] != (new,))]))
+
+
 def _short_leases(state: GroupState) -> Iterator[Finding]:
     timeout_s = max((node.election_min_ms for node in state.nodes.values()), default=0) * 2 / 1000
     short = [lease for lease in state.leases if lease.lease_time < LEASE_TIMEOUTS_MIN * timeout_s]
@@ -235,6 +271,7 @@ CHECKS: Final[tuple[Callable[[GroupState], Iterator[Finding]], ...]] = (
     _clocks,
     _limits,
     _exposed,
+    _secrets,
     _short_leases,
     _nearly_expired,
     _mixed_versions,
