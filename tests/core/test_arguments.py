@@ -214,18 +214,8 @@ def test_bad_endpoints(endpoints: Any) -> None:
 
 @pytest.mark.shows("G3")
 def test_errors_do_not_reveal_secrets() -> None:
-    for secret in (
-        "",
-        b"",
-        12345678,
-        [],
-        ["hunter2", None],
-        {"peer": []},
-        {"admin": 12345678},
-        {"peer": ""},
-        {"hunter3": "hunter2"},
-        {},
-    ):
+    lists: list[object] = [[], ["hunter2", None], {"peer": []}]
+    for secret in ("", b"", 12345678, *lists, {"admin": 12345678}, {"peer": ""}, {"hunter3": "hunter2"}, {}):
         with pytest.raises(UsageError) as caught:
             Secrets.of(secret)
         assert "hunter2" not in str(caught.value)
