@@ -14,7 +14,7 @@ from bench.year.application import LEASE_S, WORKERS
 from bench.year.datacenter import Halted, children
 from bench.year.deployment import VOTERS
 from bench.year.trial import Trial
-from tenure.cluster.replica.tracker import FORM_AFTER_S
+from tenure.cluster.replica.replica import FORM_AFTER_S
 
 PEAK_REPLICAS = 12
 # Long enough for replicas that have never seen a group to form one.

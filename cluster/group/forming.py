@@ -1,17 +1,18 @@
-"""Decides what a replica that has never seen a group does next. This module does no I/O and has no state.
+"""Decides which group a replica belongs to, or that it forms one. This module does no I/O and has no state.
 
 Forming is the only moment at which two groups can arise, because six replicas could form two groups of three. Each
 replica therefore publishes a digest of the replicas that it has found, and a group forms only if all of them publish
 the same one. A replica also keeps asking those that it found earlier. Whoever agreed to one set of replicas thus learns
-about the group that may have come of it, even if discovery has since changed its answer.
+about the group that may have come of it, even if discovery has since changed its answer, or gives only a part of it.
 """
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
+from tenure.cluster.group import succession
 from tenure.cluster.group.policy import Spare, best_spare
 from tenure.cluster.protocol.codec import pack
 from tenure.cluster.protocol.status import Report
@@ -25,20 +26,28 @@ class Survey(NamedTuple):
         listed: the addresses that discovery lists.
         reports: the answers, by the address that was asked. It may include replicas that are no longer listed.
         errors: why the other addresses gave no answer.
-        led: the cluster ids of the groups that have a quorum.
+        led: the leader of each group that has one, by cluster id.
+        lookup_error: why ``listed`` may be out of date.
+        second_groups: the addresses at which these replicas have seen a group other than their own.
     """
 
     listed: Collection[str]
     reports: Mapping[str, Report]
     errors: Mapping[str, Exception]
-    led: Collection[bytes] = ()
+    led: Mapping[bytes, str] = {}
+    lookup_error: CoordinationError | None = None
+    second_groups: Collection[str] = ()
+
+    def leader_for(self, cluster_id: bytes) -> str:
+        """Return the leader of this group, or of any group if the id is empty, or else an empty string."""
+        return next((leader for led, leader in self.led.items() if cluster_id in (b"", led)), "")
 
 
 class FormingDecision(NamedTuple):
     """What to do next. Exactly one of the first four attributes is set.
 
     Attributes:
-        adopt: a replica of an existing group, which this replica is to use.
+        adopt: a replica of a group that has a leader. This replica is to use that group if the leader accepts it.
         formed: the founders and their incarnations, if one of them has already formed the group with this replica.
         founders: the first voters of a new group, once this has been the decision for a while.
         waiting: why none of these is possible yet.
@@ -52,34 +61,59 @@ class FormingDecision(NamedTuple):
     sees: bytes = b""
 
 
+# A replica that has never seen a group.
+
+
 def decide(me: Report, survey: Survey) -> FormingDecision:
     """Return the next step for the replica ``me``."""
     reports = list(survey.reports.values())
-    if groups := current_groups(reports):
-        return _choose_group(groups, survey.led)
+    usable = [
+        each for each in reports if each.cluster_id and me.wanted_id in (b"", each.cluster_id, *each.predecessors)
+    ]
+    if led := {each.cluster_id: each for each in usable if each.cluster_id in survey.led}:
+        return _choose_group(list(led.values()))
     for report in reports:
         if (me.address, me.incarnation) in report.founders:
             return FormingDecision(formed=report.founders)
-    found = {report.incarnation: report for address, report in survey.reports.items() if address in survey.listed}
+    if usable:
+        return FormingDecision(waiting=_leaderless(me, usable))
+    if me.wanted_id or survey.lookup_error:
+        return FormingDecision(waiting=survey.lookup_error or why_no_leader(me, survey))
+    found = {report.incarnation: report for report in reports}
     sees = _digest(found.values())
     if waiting := _incomplete(me, survey, found) or _disagreement(me, reports, sees):
         return FormingDecision(waiting=waiting, sees=sees)
     return FormingDecision(founders=_founders(found.values(), me.wanted_voters), sees=sees)
 
 
-def current_groups(reports: Collection[Report]) -> dict[bytes, Report]:
-    """Return one report for each cluster id, except for the groups that a recovery has replaced."""
-    replaced = {cluster_id for report in reports for cluster_id in report.predecessors}
-    return {each.cluster_id: each for each in reports if each.cluster_id and each.cluster_id not in replaced}
+def has_nothing_to_protect(me: Report, survey: Survey) -> bool:
+    """Return whether no other replica can have a group, as in the rollout that introduces tenure.
+
+    An address that times out, or a node with another secret, may hide a group.
+    """
+    errors = [error for address, error in survey.errors.items() if address in survey.listed]
+    return (
+        not me.wanted_id
+        and survey.lookup_error is None
+        and any(report.incarnation == me.incarnation for report in survey.reports.values())
+        and not any(report.cluster_id or report.has_data for report in survey.reports.values())
+        and all(isinstance(error, ConnectionRefusedError | ConnectionResetError) for error in errors)
+    )
 
 
-def _choose_group(groups: Mapping[bytes, Report], led: Collection[bytes]) -> FormingDecision:
-    candidates = [report for cluster_id, report in groups.items() if cluster_id in led] or list(groups.values())
-    if len(candidates) == 1:
-        return FormingDecision(adopt=candidates[0])
-    where = " and ".join(f"{report.cluster_id.hex()} at {report.address}" for report in candidates[:2])
+def _choose_group(groups: Sequence[Report]) -> FormingDecision:
+    if len(groups) == 1:
+        return FormingDecision(adopt=groups[0])
+    where = " and ".join(sorted(f"{report.cluster_id.hex()} at {report.address}" for report in groups)[:2])
     hint = "stop the replicas of the wrong group and delete their data, or choose a group with cluster_id="
     return FormingDecision(waiting=Unavailable(f"discovery leads to more than one Raft group: {where}", hint))
+
+
+def _leaderless(me: Report, reports: Collection[Report]) -> CoordinationError:
+    return succession.decide(me, reports).waiting or Unavailable(
+        f"the Raft group of the replica at {min(report.address for report in reports)} has no leader",
+        "start its voters; if their data is permanently lost, see 'tenure recover --help'",
+    )
 
 
 def _digest(reports: Iterable[Report]) -> bytes:
@@ -90,7 +124,7 @@ def _incomplete(me: Report, survey: Survey, found: Mapping[bytes, Report]) -> Co
     """Return an error unless discovery lists enough replicas, including this one, and all of them respond."""
     for address in survey.listed:
         if address not in survey.reports:
-            return unreachable(address, survey.errors.get(address))
+            return _unreachable(address, survey.errors.get(address))
     if me.incarnation not in found:
         return Unavailable(
             f"discovery does not list this replica, {me.address}, among its {len(survey.listed)} addresses",
@@ -106,7 +140,7 @@ def _incomplete(me: Report, survey: Survey, found: Mapping[bytes, Report]) -> Co
     return None
 
 
-def unreachable(address: str, error: Exception | None) -> CoordinationError:
+def _unreachable(address: str, error: Exception | None) -> CoordinationError:
     """Return the error to report when a discovered address gives no answer."""
     if isinstance(error, CoordinationError):
         return type(error)(f"the replica at {address} cannot be used: {error.detail}", error.hint)
@@ -124,6 +158,8 @@ def _disagreement(me: Report, reports: Iterable[Report], sees: bytes) -> Coordin
                 f"the replica at {report.address} has formed a Raft group, which has no leader yet",
                 "if its other voters are permanently lost, see 'tenure recover --help'",
             )
+        if report.closing:
+            return Unavailable(f"the replica at {report.address} is closing", "wait until it has stopped")
         if report.wanted_voters != me.wanted_voters:
             return Unavailable(
                 f"the replica at {report.address} has different settings: it wants {report.wanted_voters} voters",
@@ -140,7 +176,55 @@ def _disagreement(me: Report, reports: Iterable[Report], sees: bytes) -> Coordin
 def _founders(reports: Iterable[Report], count: int) -> tuple[str, ...]:
     spares = [Spare(report.address, report.zone, report.started_at) for report in reports]
     chosen: list[Spare] = []
-    while len(chosen) < count and (spare := best_spare(spares, {each.zone for each in chosen})):
+    while len(chosen) < count and (spare := best_spare(spares, [each.zone for each in chosen])):
         chosen.append(spare)
         spares.remove(spare)
     return tuple(sorted(spare.address for spare in chosen))
+
+
+# Any other replica.
+
+
+def current_groups(reports: Collection[Report]) -> dict[bytes, Report]:
+    """Return one report for each cluster id, except for the groups that a recovery has replaced."""
+    replaced = {cluster_id for report in reports for cluster_id in report.predecessors}
+    return {each.cluster_id: each for each in reports if each.cluster_id and each.cluster_id not in replaced}
+
+
+def group_to_join(me: Report, survey: Survey, *, has_leader: bool) -> Report | None:
+    """Return a replica of a group that has replaced that of ``me``, or that its static peers turn out to have."""
+    own = me.cluster_id or me.wanted_id
+    for report in current_groups(survey.reports.values()).values():
+        if succession.yields(me, report, has_leader or own in survey.led):
+            return report
+        is_wanted = report.cluster_id == own if own else report.voters > 0
+        if is_wanted and report.cluster_id in survey.led and not (me.cluster_id or me.has_data):
+            return report
+    return None
+
+
+def second_group(me: Report, survey: Survey) -> Report | None:
+    """Return a replica of another group. One that a recovery has replaced counts only if it has a leader."""
+    replaced = [cluster_id for cluster_id in me.predecessors if cluster_id not in survey.led]
+    others = [each for each in survey.reports.values() if each.cluster_id not in (b"", me.cluster_id, *replaced)]
+    return others[0] if others and me.cluster_id else None
+
+
+def why_no_leader(me: Report, survey: Survey) -> CoordinationError | None:
+    """Return why the replica has no leader, unless it only has to wait for an election."""
+    if survey.lookup_error and not survey.listed:
+        return survey.lookup_error
+    for address, error in survey.errors.items():
+        if isinstance(error, CoordinationError) and not survey.led:
+            return _unreachable(address, error)
+    if me.wanted_id and not me.cluster_id:
+        return Unavailable(
+            f"no replica of the Raft group {me.wanted_id.hex()} was found, and with cluster_id no new group is formed",
+            "check the setting; to start a new group on purpose, remove it",
+        )
+    if me.passive and me.has_data:
+        return Unavailable(
+            f"this replica cannot vote with its data, which is from {me.data_of or 'a backup'}",
+            "if the group has lost its majority, see 'tenure recover --help'",
+        )
+    return None

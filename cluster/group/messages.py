@@ -11,7 +11,10 @@ class Offer(NamedTuple):
     """What every replica of a managed group, voter or spare, keeps sending to the Raft leader.
 
     Attributes:
-        closing_s: how long the replica has been closing, or a negative number.
+        cluster_id: empty if a new replica asks to be accepted.
+        proven: the replica has been running for ``replace_after``.
+        closing_s: how long it has been closing, or None.
+        done: it has finished its work, and asks for permission to stop.
         data_of: the address under which it got its Raft data, or empty if it has none.
         unreached: the members to which its node is not connected.
 
@@ -21,7 +24,9 @@ class Offer(NamedTuple):
     cluster_id: bytes = b""
     zone: str = ""
     started_at: float = 0.0
-    closing_s: float = -1.0
+    proven: bool = False
+    closing_s: float | None = None
+    done: bool = False
     data_of: str = ""
     passive: bool = False
     unreached: tuple[str, ...] = ()
@@ -34,15 +39,15 @@ class GroupView(NamedTuple):
         status: the part of the leader's status that describes the group.
         removed: the data named in the offer belongs to no member, so the replica can set it aside.
         changing: a voter is about to be added, removed or replaced.
-        handing_over: the replica is closing, and should wait because its vote or its leadership can be moved.
-        staying: the number of replicas that are not closing.
+        may_stop: the replica is closing, and the group no longer needs its node.
+        second_group: an address at which the leader has recently seen another group.
     """
 
     status: GroupStatus = GroupStatus()
     removed: bool = False
     changing: bool = False
-    handing_over: bool = False
-    staying: int = 0
+    may_stop: bool = False
+    second_group: str = ""
 
     @property
     def members(self) -> list[str]:

@@ -1,25 +1,44 @@
-"""Decides who votes in a managed group. This module does no I/O and has no state."""
+"""Decides who votes in a managed group, and when a closing replica may stop. This module does no I/O and has no state.
+
+There is one rule for leaving: a closing voter stops only when the voters that stay are enough, and the leader changes
+the members until they are. If no replica stays, nothing changes, and the leader stops last.
+"""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final, Literal, NamedTuple
 
 CLOSING_DELAY_S: Final = 1.0
 """A closing voter keeps its vote this long, so that stopping all replicas together moves no votes."""
 
+SHRINK_AFTER_S: Final = 5.0
+"""How long a closing voter that is needed waits for a spare, or for the other replicas to close too."""
+
+HEARD_S: Final = 1.0
+"""After this long, a new leader has normally heard from all replicas."""
+
 SETTLE_S: Final = 2.0
-"""A new leader judges no voter for this long, because busy nodes look dead and it has yet to hear from the replicas."""
+"""A new leader gives up on no replica for this long, because busy nodes look dead."""
+
+REDUNDANT_VOTERS: Final = 3
+"""The fewest voters that survive a crash."""
 
 
 class Spare(NamedTuple):
-    """A replica that can become a voter. ``started_at`` is in seconds since the Unix epoch."""
+    """A replica that can become a voter.
+
+    Attributes:
+        started_at: in seconds since the Unix epoch.
+        proven: it has been running for ``replace_after``.
+    """
 
     address: str
     zone: str = ""
     started_at: float = 0.0
+    proven: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,7 +47,10 @@ class Voter:
 
     Attributes:
         silent_s: how long it has not acknowledged the log as a voter, or None while it keeps up.
-        closing_s: how long it has been closing, or None if it is not. Infinite if an operator asked to replace it.
+        closing_s: how long it has been closing, or None if it is not.
+        done: it is closing and has finished its work, so it asks for permission to stop.
+        evicted: an operator has asked to replace it.
+        reported: it has a current offer, and has responded since a replica last asked for permission to stop.
         can_lead: it has told this leader that it is connected to all responsive members.
         stranded: its data is on a replica that cannot vote with it, and which becomes a spare once it is removed.
     """
@@ -38,16 +60,23 @@ class Voter:
     started_at: float = 0.0
     silent_s: float | None = None
     closing_s: float | None = None
+    done: bool = False
+    evicted: bool = False
+    reported: bool = True
     can_lead: bool = True
     stranded: bool = False
 
     @property
+    def responds(self) -> bool:
+        return self.silent_s is None
+
+    @property
     def is_leaving(self) -> bool:
-        return self.closing_s is not None and self.closing_s >= CLOSING_DELAY_S
+        return self.evicted or (self.closing_s is not None and self.closing_s >= CLOSING_DELAY_S)
 
     @property
     def is_staying(self) -> bool:
-        return self.closing_s is None and self.silent_s is None
+        return self.responds and self.closing_s is None
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,8 +84,9 @@ class PolicyInput:
     """Everything that the policy decides on.
 
     Attributes:
-        leading_s: how long ``leader`` has been the Raft leader.
+        leading_s: how long ``leader`` has been the Raft leader without being paused.
         target: the number of voters that the group should have.
+        others_stay: some replica has recently said that it is not closing, whether or not it can vote yet.
     """
 
     voters: Sequence[Voter]
@@ -65,6 +95,23 @@ class PolicyInput:
     leading_s: float
     target: int
     replace_after_s: float
+    others_stay: bool = True
+
+    @property
+    def is_settled(self) -> bool:
+        return self.leading_s >= SETTLE_S
+
+    @property
+    def staying(self) -> list[Voter]:
+        return [voter for voter in self.voters if voter.is_staying]
+
+    @property
+    def followers(self) -> list[Voter]:
+        return [voter for voter in self.voters if voter.address != self.leader]
+
+    @property
+    def all_close(self) -> bool:
+        return self.is_settled and not self.others_stay and not self.staying
 
 
 class VoterChange(NamedTuple):
@@ -76,39 +123,118 @@ class VoterChange(NamedTuple):
     replaces: str = ""
 
 
+# Changing the voters.
+
+
 def next_step(group: PolicyInput) -> VoterChange | None:
     """Return the next change, or None if the group should stay as it is for now."""
-    voters, settled = group.voters, group.leading_s >= SETTLE_S
-    staying = [voter for voter in voters if voter.is_staying]
-    leaving = [voter for voter in voters if voter.is_leaving and voter.silent_s is None]
-    dead = [voter for voter in voters if _is_dead(voter, group.replace_after_s, settled)]
-    followers_leaving = [voter for voter in leaving if voter.address != group.leader]
+    if step := urgent_step(group):
+        return step
+    if len(group.voters) > group.target:
+        return _remove_surplus(group)
+    return _add_spare(group) or _remove_dead(group) or _spread(group)
 
-    if len(followers_leaving) < len(leaving) and (successors := [voter for voter in staying if voter.can_lead]):
+
+def urgent_step(group: PolicyInput) -> VoterChange | None:
+    """Return a change that does not wait for a spare to catch up, because a closing voter has little time."""
+    return _transfer(group) or _shrink(group)
+
+
+def _transfer(group: PolicyInput) -> VoterChange | None:
+    successors = [voter for voter in group.staying if voter.can_lead and not voter.evicted]
+    if successors and any(voter.is_leaving and voter.address == group.leader for voter in group.voters):
         return VoterChange("transfer", min(successors, key=_seniority).address, "the leader is closing")
-    if len(voters) > group.target:
-        if dead or followers_leaving:
-            return VoterChange("remove", (dead or followers_leaving)[0].address, "it was replaced")
-        return (
-            VoterChange("remove", _most_dispensable(group).address, "too many voters")
-            if settled and not leaving
-            else None
-        )
-    spare = best_spare(group.spares, {voter.zone for voter in staying})
+    return None
+
+
+def _shrink(group: PolicyInput) -> VoterChange | None:
+    overdue = [voter for voter in group.followers if voter.responds and (voter.closing_s or 0.0) >= SHRINK_AFTER_S]
+    if not overdue or not group.staying or group.leading_s < HEARD_S or _are_enough(len(group.staying), group):
+        return None
+    silent = [voter for voter in group.voters if not voter.responds]
+    return VoterChange("remove", (silent or overdue)[0].address, "too few voters stay")
+
+
+def _remove_surplus(group: PolicyInput) -> VoterChange | None:
+    others_respond = sum(voter.responds for voter in group.voters) - 1
+    can_commit = others_respond > (len(group.voters) - 1) // 2
+    if replaced := _dead(group) or [voter for voter in group.followers if voter.is_leaving and can_commit]:
+        return VoterChange("remove", replaced[0].address, "it was replaced")
+    if not group.is_settled or (can_commit and any(voter.is_leaving for voter in group.voters)):
+        return None
+    zones = Counter(voter.zone for voter in group.voters)
+    dispensable = max(
+        group.followers,
+        key=lambda voter: (not voter.responds, not voter.is_staying, zones[voter.zone], _seniority(voter)),
+    )
+    return VoterChange("remove", dispensable.address, "too many voters")
+
+
+def _add_spare(group: PolicyInput) -> VoterChange | None:
+    spare = best_spare(group.spares, [voter.zone for voter in group.staying if not voter.evicted])
     if spare is None:
-        stranded = next((voter for voter in dead if voter.stranded), None)
-        return (
-            None if stranded is None else VoterChange("remove", stranded.address, "its data is on a replica that waits")
-        )
-    if dead:
+        return None
+    if dead := _dead(group):
         return VoterChange("add", spare.address, f"{dead[0].address} is gone", replaces=dead[0].address)
-    if leaving:
+    if leaving := [voter for voter in group.voters if voter.is_leaving]:
         return VoterChange("add", spare.address, f"{leaving[0].address} is closing")
-    return VoterChange("add", spare.address, "too few voters") if len(voters) < group.target else None
+    return VoterChange("add", spare.address, "too few voters") if len(group.voters) < group.target else None
 
 
-def _is_dead(voter: Voter, replace_after_s: float, settled: bool) -> bool:
-    return voter.silent_s is not None and (voter.is_leaving or (settled and voter.silent_s >= replace_after_s))
+def _remove_dead(group: PolicyInput) -> VoterChange | None:
+    for voter in _dead(group):
+        if voter.stranded:
+            return VoterChange("remove", voter.address, "its data is on a replica that waits")
+        if len(group.voters) > REDUNDANT_VOTERS and (voter.silent_s or 0.0) >= group.replace_after_s:
+            return VoterChange("remove", voter.address, "it does not respond, and there is no spare")
+    return None
+
+
+def _spread(group: PolicyInput) -> VoterChange | None:
+    """Add a voter in a zone that has too few. The surplus is then removed from the fullest zone."""
+    zones = [voter.zone for voter in group.staying if voter.reported]
+    spare = best_spare([spare for spare in group.spares if spare.proven], zones)
+    if spare is None or not group.is_settled or len(zones) < group.target:
+        return None
+    if max(map(zones.count, zones)) - zones.count(spare.zone) < 2:
+        return None
+    return VoterChange("add", spare.address, "its zone has too few voters")
+
+
+def _dead(group: PolicyInput) -> list[Voter]:
+    return [
+        voter
+        for voter in group.voters
+        if voter.silent_s is not None
+        if voter.is_leaving or (group.is_settled and (voter.stranded or voter.silent_s >= group.replace_after_s))
+    ]
+
+
+# Letting closing voters stop.
+
+
+def _are_enough(count: int, group: PolicyInput) -> bool:
+    """Return whether this many voters are a majority. Three or more must still be one after a crash."""
+    return (count - 1 if count >= REDUNDANT_VOTERS else count) > len(group.voters) // 2
+
+
+def followers_may_stop(group: PolicyInput) -> bool:
+    """Return whether the followers that are done may stop and keep their votes. No change may be in progress."""
+    if group.spares or group.leading_s < HEARD_S:
+        return False
+    remaining = group.staying
+    if group.all_close:
+        remaining = [voter for voter in group.voters if voter.responds and not voter.done]
+    return _are_enough(sum(voter.reported for voter in remaining), group)
+
+
+def is_winding_down(group: PolicyInput) -> bool:
+    """Return whether all replicas are closing, and a voter keeps running only so that others can finish their work."""
+    waiting = [voter.address for voter in group.voters if voter.responds and voter.done]
+    return group.all_close and bool(waiting) and (group.leader in waiting or not followers_may_stop(group))
+
+
+# Choosing among replicas.
 
 
 def _seniority(replica: Spare | Voter) -> tuple[float, str]:
@@ -116,15 +242,9 @@ def _seniority(replica: Spare | Voter) -> tuple[float, str]:
     return replica.started_at, replica.address
 
 
-def _most_dispensable(group: PolicyInput) -> Voter:
-    zones = Counter(voter.zone for voter in group.voters)
-    followers = (voter for voter in group.voters if voter.address != group.leader)
-    return max(followers, key=lambda voter: (not voter.is_staying, zones[voter.zone], _seniority(voter)))
-
-
-def best_spare(spares: Iterable[Spare], zones_with_voters: Collection[str]) -> Spare | None:
-    """Return the oldest spare, preferring one in a zone without a voter."""
-    return min(spares, key=lambda spare: (spare.zone in zones_with_voters, _seniority(spare)), default=None)
+def best_spare(spares: Iterable[Spare], zones_of_voters: Sequence[str]) -> Spare | None:
+    """Return the oldest of the spares whose zones have the fewest voters."""
+    return min(spares, key=lambda spare: (zones_of_voters.count(spare.zone), _seniority(spare)), default=None)
 
 
 def dominant_zone(zones: Sequence[str]) -> str:

@@ -29,6 +29,22 @@ class Wakeup:
             self._event.clear()
 
 
+class Streak:
+    """Measures for how long consecutive observations have been the same."""
+
+    def __init__(self, env: Env) -> None:
+        self._clock = env.clock
+        self._observed: object = None
+        self._since = 0.0
+
+    def lasts(self, observed: object, seconds: float) -> bool:
+        """Record an observation, and return whether it is true and has not changed for this long."""
+        if observed != self._observed:
+            self._observed = observed
+            self._since = self._clock()
+        return bool(observed) and self._clock() - self._since >= seconds
+
+
 async def sleep(env: Env, seconds: float) -> None:
     await Wakeup(env).sleep(seconds)
 

@@ -3,30 +3,27 @@
 When all processes of an embedded group are stopped together, the idle ones finish first. If they stopped their nodes
 and broke the quorum, the busy ones could neither save the results of their work nor release their leases.
 
-A node announces that it is closing by opening a connection to each peer, with a client id that the peer recognizes. It
-counts a peer toward the remaining quorum only after that peer has accepted the connection and reported that it votes.
-If two nodes close at the same moment, at least one of them therefore knows about the other, so they cannot both assume
-that the other will keep running.
+Workers must not start new work meanwhile, because they may lose the quorum before they can save the result. They are
+therefore notified repeatedly. The notifications expire, so that workers resume by themselves however the drain ends.
 
-Workers must not start new work during a drain, because they may lose the quorum before they can save the result. The
-draining node therefore notifies its own clients repeatedly, and pings its peers so that they notify theirs. The
-notifications expire, so that workers resume by themselves however the drain ends.
+In a managed group, the leader decides all this: see ``group.policy``. In a static group, each node decides for itself.
 """
 
 from __future__ import annotations
 
 import asyncio
+import enum
 from dataclasses import dataclass
+from math import inf
 from typing import Final
 
+from tenure.cluster._table import LeaseTable
+from tenure.cluster.client.link.connector import Connector
 from tenure.cluster.client.link.direct import LINK_ERRORS, DirectLink, replica_status
-from tenure.cluster.group.messages import GroupView
-from tenure.cluster.platform.ports import Hello
+from tenure.cluster.platform.ports import Env, Hello
 from tenure.cluster.platform.wakeup import sleep
 from tenure.cluster.protocol.codes import CLOSING_NODE_PREFIX, Op
 from tenure.cluster.replica.node import Node
-from tenure.cluster.replica.replica import Replica
-from tenure.cluster.replica.tracker import ReplicaConnector
 from tenure.core.runtime import logs
 
 logger = logs.Logger(__name__)
@@ -35,15 +32,93 @@ DRAIN_TIMEOUT_S: Final = 20.0
 # How long to keep running after the last lease is released, because its worker may still be writing history.
 IDLE_S: Final = 0.5
 RETRY_S: Final = 0.2
-CONNECT_S: Final = 2.0
 RESPONSE_TIMEOUT_S: Final = 2.0
 # This is also the delay before the first notification, so that a rolling restart does not pause the workers.
 NOTIFY_EVERY_S: Final = 0.25
 
 
+class Departure(enum.Enum):
+    """How far a replica is on its way out."""
+
+    STAYING = "it has a process that is not closing"
+    CLOSING = "its last process is finishing its work"
+    DONE = "it only waits until the group no longer needs its node"
+
+
+class NodeDrain:
+    """The progress of one process's shutdown, and its time limit."""
+
+    def __init__(self, env: Env, timeout_s: float) -> None:
+        self._env = env
+        self._timeout_s = timeout_s
+        self._closing_since = 0.0
+        self._waiting_since: float | None = None
+        self.departure = Departure.STAYING
+
+    @property
+    def closing_s(self) -> float | None:
+        return None if self.departure is Departure.STAYING else self._env.clock() - self._closing_since
+
+    def advance(self, departure: Departure) -> bool:
+        """Return whether this is news. A replica stays after all if it gets another process."""
+        if departure is self.departure or (departure is Departure.CLOSING and self.departure is Departure.DONE):
+            return False
+        if self.departure is Departure.STAYING:
+            self._closing_since = self._env.clock()
+        self.departure = departure
+        return True
+
+    def is_over(self, node: Node, reason: str) -> bool:
+        """Return whether the node may stop, because there is a reason or because the time is up."""
+        if self._waiting_since is None:
+            if reason or not self._timeout_s:
+                return True
+            self._waiting_since = self._env.clock()
+            logger.info("node.draining node=%s timeout_s=%g", node.address, self._timeout_s)
+        waited_s = self._env.clock() - self._waiting_since
+        if reason:
+            logger.info("node.drained node=%s after_ms=%d reason=%s", node.address, waited_s * 1000, reason)
+        elif waited_s >= self._timeout_s:
+            logger.warning(
+                "node.drain_timeout node=%s timeout_s=%g still_running=%s leases=%d",
+                node.address, self._timeout_s, ",".join(_working_peers(node)) or "-", node.server.table.lease_count,
+            )  # fmt: skip
+        return bool(reason) or waited_s >= self._timeout_s
+
+
+class RemainingWork:
+    """Tells from the lease table when the work that a drain waits for has ended."""
+
+    def __init__(self, now: float) -> None:
+        self._leases_seen_at = now
+        self._worker_seen_at = -inf
+
+    def reason_to_stop(self, table: LeaseTable, now: float, *, all_done: bool) -> str:
+        """Poll this. ``all_done`` means that all replicas have finished their own work."""
+        if table.lease_count:
+            self._leases_seen_at = now
+        # Processes without a node of their own may still be working. A worker renews its leases through a session.
+        if table.lease_count and table.session_count:
+            self._worker_seen_at = now
+        if all_done and now - self._worker_seen_at >= IDLE_S:
+            return "all_closing"
+        return "no_leases" if now - self._leases_seen_at >= IDLE_S else ""
+
+
 def _announcement_id(hello: Hello) -> bytes:
     """Return the client id that announces this node's shutdown. It is different for each start of the node."""
     return CLOSING_NODE_PREFIX + bytes(hello.boot or b"")
+
+
+def _peers(node: Node) -> dict[str, Hello]:
+    voters = node.voters()
+    return {peer: hello for peer, hello in sorted(node.net.hellos().items()) if peer in voters}
+
+
+def _working_peers(node: Node) -> list[str]:
+    """Return the connected voters that have not announced their shutdown."""
+    has_client = node.server.connections.has_client
+    return [peer for peer, hello in _peers(node).items() if not has_client(_announcement_id(hello))]
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,123 +130,56 @@ class _Announced:
     replica_closing: bool
 
 
-class NodeDrain:
-    """Decides when the node of a closing process may stop. Use it on the node's event loop."""
+class StaticDrain:
+    """Decides when a member of a static group may stop.
 
-    def __init__(self, replica: Replica, timeout_s: float) -> None:
-        self._replica = replica
-        self._env = replica.env
-        self._timeout_s = timeout_s
-        self._led_at = self._env.clock()
-        self._began: float | None = None
-        self._leases_seen_at = self._notified_at = 0.0
-        self._worker_seen_at = float("-inf")
-        self._view: GroupView | None = None
+    A node announces that it is closing by opening a connection to each peer, with a client id that the peer recognizes.
+    It counts a peer toward the remaining quorum only after that peer has accepted the connection and reported that it
+    votes. If two nodes close at the same moment, at least one of them therefore knows about the other, so they cannot
+    both assume that the other will keep running.
+    """
+
+    def __init__(self, env: Env, connector: Connector) -> None:
+        self._env = env
+        self._connector = connector
+        self._notified_at = env.clock()
+        self._work = RemainingWork(env.clock())
         self._announcing: dict[str, asyncio.Task[None]] = {}
         self._announced: dict[str, _Announced] = {}
 
-    def begin(self) -> None:
-        """Tell the leader if this process is the replica's last, so that the vote moves while the work finishes."""
-        replica = self._replica
-        # The successor of an ephemeral node starts without its data.
-        closing = replica.config.ephemeral or not replica.processes.has_successor()
-        if closing != (replica.closing_since is not None):
-            replica.closing_since = self._env.clock() if closing else None
-            replica.on_change()
-
-    def finished(self) -> bool:
-        """Return whether the node may stop. Poll this once the process has finished its own work."""
-        self.begin()
-        replica, now = self._replica, self._env.clock()
-        node = replica.node
-        if node is None or replica.failure is not None or not self._timeout_s:
-            return True
-        if self._began is None or node.server.table.lease_count:
-            self._leases_seen_at = now
-        if node.server.table.lease_count and node.server.table.session_count:
-            self._worker_seen_at = now
-        voters = node.voters()
-        peers = {peer: hello for peer, hello in node.net.hellos().items() if peer in voters}
-        for peer in peers.keys() - self._announcing.keys():
-            self._announcing[peer] = self._env.spawn(self._announce(node, peer), "tenure-drain")
-        working = [peer for peer in peers if not node.server.connections.has_client(_announcement_id(peers[peer]))]
-        if replica.view is not None:
-            self._view = replica.view
-            self._led_at = now
-        reason = self._reason_to_stop(node, len(voters) // 2 + 1, list(peers), working, now)
-        if self._began is None:
-            self._began = self._notified_at = now
-            if reason:
-                return True
-            logger.info("node.draining node=%s timeout_s=%g", node.address, self._timeout_s)
-        if reason:
-            logger.info("node.drained node=%s after_ms=%d reason=%s", node.address, (now - self._began) * 1000, reason)
-            return True
-        if now - self._began >= self._timeout_s:
-            logger.warning(
-                "node.drain_timeout node=%s timeout_s=%g still_running=%s leases=%d",
-                node.address,
-                self._timeout_s,
-                ",".join(sorted(working)) or "-",
-                node.server.table.lease_count,
-            )
-            return True
-        if now - self._notified_at >= NOTIFY_EVERY_S and replica.closing_since is not None and not self._hands_over():
-            self._notified_at = now
-            node.server.notify_draining()
-            for announced in self._announced.values():
-                announced.link.send(Op.PING)
-        return False
-
-    def _hands_over(self) -> bool:
-        """Return whether the leader is moving this replica's vote, or has yet to say that it cannot."""
-        replica = self._replica
-        managed = replica.closing_since is not None and replica.meta.voters > 0
-        return managed and (self._view is None or self._view.handing_over)
-
-    def _reason_to_stop(self, node: Node, quorum: int, peers: list[str], working: list[str], now: float) -> str:
-        """Return why the node may stop now, or an empty string. ``working`` lists the peers that are not closing."""
-        replica = self._replica
-        if replica.is_passive or not replica.meta.joined:
-            return "not_voting"
-        closing = replica.closing_since is not None
-        others_stay = closing and replica.meta.voters > 0 and self._others_stay(peers)
+    def reason_to_stop(self, node: Node, *, closing: bool) -> str:
+        """Return why the node may stop now, or an empty string. ``closing`` is false if another process takes over."""
+        peers = _peers(node)
+        quorum = len(node.voters()) // 2 + 1
         if not peers or len(peers) + 1 < quorum:
-            # Connections take a moment: to a voter that was just added, or from a process that just took over the node.
-            is_needed = others_stay or self._hands_over()
-            return "" if is_needed and now - self._led_at < CONNECT_S else "no_quorum"
-        if self._hands_over():
-            return ""
+            return "no_quorum"
+        for peer in peers:
+            if peer not in self._announcing:
+                self._announcing[peer] = self._env.spawn(self._announce(node, peer), "tenure-drain")
+        working = _working_peers(node)
         announced = {peer: each for peer, each in self._announced.items() if each.link.is_open}
         if sum(peer in announced and announced[peer].votes for peer in working) >= quorum:
             return "quorum_remains"
-        if others_stay:
-            # The other replicas would be left without a quorum, so wait for a spare.
-            return ""
-        # Processes without a node of their own may still be working. A worker renews its leases through a session.
-        others_closing = not working and all(peer in announced and announced[peer].replica_closing for peer in peers)
-        if closing and others_closing and now - self._worker_seen_at >= IDLE_S:
-            return "all_closing"
-        return "no_leases" if now - self._leases_seen_at >= IDLE_S else ""
-
-    def _others_stay(self, peers: list[str]) -> bool:
-        """Return whether another replica keeps running.
-
-        The leader's count includes the spares, but misses every replica whose offer has lapsed during a pause.
-        """
-        if self._view is not None and self._view.staying:
-            return True
-        return any(peer in self._announced and not self._announced[peer].replica_closing for peer in peers)
+        others_done = not working and all(peer in announced and announced[peer].replica_closing for peer in peers)
+        now = self._env.clock()
+        reason = self._work.reason_to_stop(node.server.table, now, all_done=closing and others_done)
+        if closing and not reason and now - self._notified_at >= NOTIFY_EVERY_S:
+            self._notified_at = now
+            node.server.notify_draining()
+            # A peer notifies its own clients when it gets this.
+            for each in announced.values():
+                each.link.send(Op.PING)
+        return reason
 
     async def _announce(self, node: Node, peer: str) -> None:
         """Keep a connection open to the peer, reconnecting if it restarts."""
         hello = Hello("replica", node.address, _announcement_id(node.net.own_hello()))
-        connector, link = ReplicaConnector(self._replica), None
+        link = None
         try:
             while True:
                 try:
                     if link is None or not link.is_open:
-                        link = await DirectLink.open(self._env, connector, peer, hello)
+                        link = await DirectLink.open(self._env, self._connector, peer, hello)
                     status = replica_status(await link.call(RESPONSE_TIMEOUT_S, Op.STATUS))
                     self._announced[peer] = _Announced(link, status.member, status.report.closing)
                 except (*LINK_ERRORS, ValueError) as error:
@@ -182,14 +190,8 @@ class NodeDrain:
                 link.close("this node is stopping")
 
     def close(self) -> None:
-        """Stop the node before closing the connections that announce its shutdown.
-
-        Otherwise a peer could count on this node for its quorum again.
-        """
-        try:
-            self._replica.close()
-        finally:
-            for task in self._announcing.values():
-                task.cancel()
-            for announced in self._announced.values():
-                announced.link.close("this node is stopping")
+        """Call this after the node has stopped, because a peer could otherwise count on it for its quorum again."""
+        for task in self._announcing.values():
+            task.cancel()
+        for announced in self._announced.values():
+            announced.link.close("this node is stopping")

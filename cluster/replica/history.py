@@ -1,12 +1,21 @@
-"""Remembers the recent changes of a group's voters, for display."""
+"""Tells operators what happens to a group's voters: their recent changes, and their absences."""
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Final
 
+from tenure.cluster.platform.ports import Env
+from tenure.cluster.platform.wakeup import sleep
+from tenure.cluster.replica.node import Node
+from tenure.core.runtime import logs
+
+logger = logs.Logger(__name__)
+
 CHANGES_KEPT: Final = 20
+CHECKS_PER_LIMIT: Final = 6
+"""How often the members are checked within ``replace_after``."""
 
 
 class VoterHistory:
@@ -21,3 +30,25 @@ class VoterHistory:
         if before is not None:
             for kind, addresses in (("removed", before - self._voters), ("added", self._voters - before)):
                 self.changes.extendleft((int(wall_s * 1000), address, kind) for address in sorted(addresses))
+
+
+async def report_absences(env: Env, running: Callable[[], Awaitable[Node]], limit_s: float) -> None:
+    """On the leader, log the members that have been silent for ``limit_s``, and their return. Runs until cancelled."""
+    missing: set[str] = set()
+    while True:
+        await sleep(env, limit_s / CHECKS_PER_LIMIT)
+        raft = (await running()).raft
+        if not raft.is_leader:
+            missing.clear()
+            continue
+        members = raft.status().voting_members
+        silent_s = {member: raft.silent_s(member) for member in members if member != raft.node_id}
+        before, missing = missing, {member for member, seconds in silent_s.items() if seconds >= limit_s}
+        for member in sorted(missing - before):
+            logger.warning(
+                "group.member_missing member=%s seconds=%.0f missing=%d members=%d hint=the group tolerates fewer "
+                "failures until it is back or replaced",
+                member, silent_s[member], len(missing), len(members),
+            )  # fmt: skip
+        for member in sorted((before - missing) & silent_s.keys()):
+            logger.warning("group.member_back member=%s", member)

@@ -11,6 +11,7 @@ from functools import partial
 from math import inf
 from typing import Any, Final
 
+from tenure.cluster.config import NodeConfig
 from tenure.cluster.group import policy
 from tenure.cluster.group.messages import GroupView, Offer
 from tenure.cluster.group.policy import PolicyInput, Spare, Voter, VoterChange
@@ -20,9 +21,10 @@ from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.protocol.limits import VOTER_COUNTS
 from tenure.cluster.protocol.maps import from_map, to_map
 from tenure.cluster.protocol.status import MemberStatus, NodeStatus
+from tenure.cluster.replica.drain import RemainingWork
 from tenure.cluster.replica.node import Node
 from tenure.cluster.server import replies
-from tenure.cluster.server.context import TICK, Responder
+from tenure.cluster.server.context import TICK, Handlers, Responder
 from tenure.cluster.server.handlers import change_group
 from tenure.core.runtime import logs
 from tenure.core.runtime.env import Timer
@@ -33,6 +35,8 @@ REVIEW_S: Final = 0.25
 """The longest interval between two reviews of the group."""
 REVIEW_SOON_S: Final = 0.02
 OFFER_EXPIRY_S: Final = 3.0
+PAUSE_S: Final = 1.0
+"""If a review is this late, the leader was paused, and must hear from the replicas again as a new leader does."""
 RETRY_S: Final = 0.5
 """The pause after a step has failed."""
 PASS_OVER_S: Final = 30.0
@@ -48,8 +52,11 @@ class _Offered:
     received_at: float
     respond: Responder | None
 
+    def is_recent(self, now: float) -> bool:
+        return now - self.received_at < OFFER_EXPIRY_S
+
     def is_current(self, now: float) -> bool:
-        return self.connection.reason is None and now - self.received_at < OFFER_EXPIRY_S
+        return self.connection.reason is None and self.is_recent(now)
 
 
 @dataclass(slots=True)
@@ -61,13 +68,13 @@ class _Progress:
 
 
 class Manager:
-    """Manages the group during one of this node's terms as the leader. Use ``manage`` to install it."""
+    """Manages the group during one of this node's terms as the leader."""
 
-    def __init__(self, env: Env, node: Node, replace_after_s: float, silence_s: float) -> None:
+    def __init__(self, env: Env, node: Node, config: NodeConfig) -> None:
         self._env = env
         self._server, self._raft = node.server, node.raft
-        self._replace_after_s = replace_after_s
-        self._silence_s = silence_s
+        self._replace_after_s = config.replace_after_s
+        self._silence_s = 2 * config.election_max_s
         self.term = node.raft.term
         self._began = env.clock()
         self._offers: dict[str, _Offered] = {}
@@ -76,6 +83,10 @@ class Manager:
         self._evictions: dict[str, Responder] = {}
         self._step: VoterChange | None = None
         self._retry_at = -inf
+        self._asked_at = -inf
+        self._remaining_work: RemainingWork | None = None
+        # Once the group has ended, the replicas that have been told so.
+        self._dismissed: set[str] | None = None
         self._dominant_zone = ""
         self._timer: Timer | None = None
         self._review_at = inf
@@ -94,8 +105,13 @@ class Manager:
         if offer.cluster_id not in (b"", self._server.table.cluster_id):
             respond(replies.refused("this is the leader of another Raft group", "", again=True))
             return
+        if not offer.cluster_id and self._dismissed is not None:
+            respond(replies.refused("all replicas of this Raft group are stopping", "", again=True))
+            return
         address = connection.hello.node_id
         before = self._offers.get(address)
+        if offer.done and not (before is not None and before.offer.done):
+            self._asked_at = self._env.clock()
         self._offers[address] = _Offered(offer, connection, self._env.clock(), respond)
         self._review_within(REVIEW_S if before is not None and before.offer == offer else REVIEW_SOON_S)
 
@@ -115,8 +131,6 @@ class Manager:
         voters = operation[1]
         if connection.hello.role != "admin":
             respond(replies.bad_request("changing the Raft group requires the admin role"))
-        elif not self._raft.status().voters:
-            respond(replies.refused("this Raft group is static", "use 'members add' or 'members remove'", again=False))
         elif voters not in VOTER_COUNTS:
             respond(replies.refused(f"a Raft group cannot have {voters} voters", "choose 3, 5 or 7", again=False))
         elif self._raft.resize(voters):
@@ -152,30 +166,42 @@ class Manager:
             self._review_at, self._timer = at, self._env.call_later(delay_s, self._review)
 
     def _review(self) -> None:
-        self._review_at, self._timer = inf, None
+        now = self._env.clock()
+        if now - self._review_at >= PAUSE_S:
+            self._began = now
+        self._review_at = inf
+        self._timer = None
         if not self._server.batcher.serving or self._raft.term != self.term:
             self._step_down()
             return
-        status, now = self._server.status(), self._env.clock()
+        status = self._server.status()
         members = status.voting_members
         # A member's last offer is kept, because it tells whether that member closed.
         self._offers = {
             address: offered
             for address, offered in self._offers.items()
-            if offered.respond is not None or offered.is_current(now) or address in members
+            if offered.respond is not None or offered.is_recent(now) or address in members
         }
         current = {address: each.offer for address, each in self._offers.items() if each.is_current(now)}
-        spares = self._spares(status, current)
+        available = self._available(status, current)
         group = PolicyInput(
-            self._voters(status, members, current, now), self._without_failed(spares, now), self._raft.node_id,
-            now - self._began, status.voters, self._replace_after_s,
-        )  # fmt: skip
+            voters=self._voters(status, members, current, now),
+            spares=self._without_failed(self._spares(available), now),
+            leader=self._raft.node_id,
+            leading_s=now - self._began,
+            target=status.voters,
+            replace_after_s=self._replace_after_s,
+            # A replica has no connection for a moment while another of its processes takes over.
+            others_stay=any(each.is_recent(now) and each.offer.closing_s is None for each in self._offers.values()),
+        )
         if group.target:
             self._settle_evictions(group)
-            self._act(group, status, current)
+            self._wind_down(group, current)
+            if self._dismissed is None:
+                self._act(group, status, current)
             self._warn_about_zones(group)
             self._review_within(REVIEW_S)
-        self._answer(group, status, current)
+        self._answer(group, status, self._is_changing(group, available, current))
 
     def _step_down(self) -> None:
         for offered in self._offers.values():
@@ -185,13 +211,20 @@ class Manager:
             respond(replies.UNSURE)
         self._offers, self._evictions = {}, {}
 
-    def _spares(self, status: NodeStatus, current: dict[str, Offer]) -> list[Spare]:
-        return [
-            Spare(address, offer.zone, offer.started_at)
+    def _available(self, status: NodeStatus, current: dict[str, Offer]) -> dict[str, Offer]:
+        """Return the offers of the replicas that can become voters, if need be after setting their data aside."""
+        return {
+            address: offer
             for address, offer in current.items()
-            if offer.cluster_id and offer.closing_s < 0 and not offer.data_of and not offer.passive
+            if offer.closing_s is None and (offer.passive or not self._raft.involves(address))
             if self._offers[address].connection.hello.level >= status.format_level
-            if not self._raft.involves(address)
+        }
+
+    def _spares(self, available: dict[str, Offer]) -> list[Spare]:
+        return [
+            Spare(address, offer.zone, offer.started_at, offer.proven)
+            for address, offer in available.items()
+            if offer.cluster_id and not offer.data_of and not offer.passive
         ]
 
     def _without_failed(self, spares: list[Spare], now: float) -> list[Spare]:
@@ -201,19 +234,28 @@ class Manager:
 
     def _voters(self, status: NodeStatus, members: list[str], current: dict[str, Offer], now: float) -> list[Voter]:
         silent = self._silent_members(status, members, now)
-        stranded = {offer.data_of for offer in current.values() if offer.passive and offer.closing_s < 0}
+        stranded = {offer.data_of for offer in current.values() if offer.passive and offer.closing_s is None}
         voters = []
         for address in members:
             offered = self._offers.get(address)
             offer = Offer() if offered is None else offered.offer
-            closing_s = None if offered is None or offer.closing_s < 0 else offer.closing_s + now - offered.received_at
-            can_lead = address in current and all(other in silent or other not in members for other in offer.unreached)
-            voters.append(
-                Voter(
-                    address, offer.zone, offer.started_at, silent.get(address),
-                    inf if address in self._evictions else closing_s, can_lead, address in stranded,
-                )
-            )  # fmt: skip
+            age_s = 0.0 if offered is None else now - offered.received_at
+            # A voter whose machine has just failed still looks responsive, so only a later response counts.
+            has_responded = address == self._raft.node_id or now - self._raft.silent_s(address) >= self._asked_at
+            is_connected = all(other in silent or other not in members for other in offer.unreached)
+            voter = Voter(
+                address,
+                offer.zone,
+                offer.started_at,
+                silent_s=silent.get(address),
+                closing_s=None if offer.closing_s is None else offer.closing_s + age_s,
+                done=offer.done,
+                evicted=address in self._evictions,
+                reported=address in current and has_responded,
+                can_lead=address in current and is_connected,
+                stranded=address in stranded,
+            )
+            voters.append(voter)
         return voters
 
     def _silent_members(self, status: NodeStatus, members: list[str], now: float) -> dict[str, float]:
@@ -239,13 +281,27 @@ class Manager:
             if not self._raft.involves(address):
                 self._failed_at[address] = self._env.clock()
                 self._evictions.pop(address)(replies.OK)
-            elif not can_replace and group.leading_s >= policy.SETTLE_S:
+            elif not can_replace and group.is_settled:
                 text, hint = f"there is no spare to replace {address}", "start another replica, and try again"
                 self._evictions.pop(address)(replies.refused(text, hint, again=True))
 
+    def _wind_down(self, group: PolicyInput, current: dict[str, Offer]) -> None:
+        """If all replicas are closing, let their work finish, and then end the group."""
+        now = self._env.clock()
+        if sum(voter.reported for voter in group.staying) > len(group.voters) // 2:
+            self._dismissed = None
+        if self._step is not None or not policy.is_winding_down(group):
+            self._remaining_work = None
+        elif self._dismissed is None:
+            self._server.notify_draining()
+            self._remaining_work = self._remaining_work or RemainingWork(now)
+            all_done = all(offer.done for offer in current.values())
+            if self._remaining_work.reason_to_stop(self._server.table, now, all_done=all_done):
+                self._dismissed = set()
+
     def _act(self, group: PolicyInput, status: NodeStatus, current: dict[str, Offer]) -> None:
         if self._step is not None:
-            self._cancel_if_withdrawn(self._step, status, current)
+            self._cancel_if_in_the_way(self._step, group, status, current.get(self._step.address))
             return
         step = policy.next_step(group)
         if step is None or self._env.clock() < self._retry_at:
@@ -261,12 +317,17 @@ class Manager:
         else:
             self._raft.change_members(step.action == "add", step.address, self._env.entropy(16), settled, step.replaces)
 
-    def _cancel_if_withdrawn(self, step: VoterChange, status: NodeStatus, current: dict[str, Offer]) -> None:
-        """Stop waiting for a spare that is closing or gone, because it blocks all other changes."""
-        offer = current.get(step.address)
+    def _cancel_if_in_the_way(
+        self, step: VoterChange, group: PolicyInput, status: NodeStatus, offer: Offer | None
+    ) -> None:
+        """Stop waiting for a spare to catch up, because that blocks all other changes."""
+        if step.action != "add":
+            return
         connected = any(row.node_id == step.address and row.connected for row in status.members)
-        if step.action == "add" and (not connected if offer is None else offer.closing_s >= 0):
+        if not connected if offer is None else offer.closing_s is not None:
             self._raft.cancel_change(f"{step.address} no longer offers to vote")
+        elif policy.urgent_step(group) is not None:
+            self._raft.cancel_change("a closing voter cannot wait any longer")
 
     def _step_ended(self, step: VoterChange, outcome: ChangeOutcome) -> None:
         self._step, now = None, self._env.clock()
@@ -284,29 +345,38 @@ class Manager:
             if zone and zone != before:
                 logger.warning(
                     "group.zone_has_majority zone=%s hint=if this host or zone fails, the group loses its quorum; "
-                    "spread the replicas, and move a vote with 'members remove'",
+                    "run replicas in more zones, and the votes will follow",
                     zone,
                 )
 
-    def _answer(self, group: PolicyInput, status: NodeStatus, current: dict[str, Offer]) -> None:
-        unsettled = group.leading_s < policy.SETTLE_S
-        can_replace = bool(group.spares) or any(voter.stranded for voter in group.voters)
-        in_progress = self._step is not None or 0 < group.target < len(group.voters)
+    def _is_changing(self, group: PolicyInput, available: dict[str, Offer], current: dict[str, Offer]) -> bool:
+        """Return whether the group does not yet have all the voters that its replicas allow."""
         # A voter that has not reported to a new leader yet may be closing.
-        healthy = [voter.is_staying and (voter.address in current or not unsettled) for voter in group.voters]
-        changing = in_progress or (can_replace and group.target > sum(healthy))
-        has_successor = any(voter.is_staying for voter in group.voters)
-        staying = sum(offer.closing_s < 0 for offer in current.values())
-        shared = status.group
+        healthy = sum(voter.address in current or group.is_settled for voter in group.staying)
+        in_progress = self._step is not None or self._dismissed is not None or 0 < group.target < len(group.voters)
+        return in_progress or (bool(available) and healthy < group.target)
+
+    def _answer(self, group: PolicyInput, status: NodeStatus, changing: bool) -> None:
+        shared = GroupView(status.group, changing=changing, second_group=status.second_group)
         for address, offered in self._offers.items():
-            respond, offered.respond = offered.respond, None
-            if respond is not None:
-                movable = bool(group.spares) or (has_successor and address == group.leader)
-                view = GroupView(
-                    shared, self._is_removed(address, offered.offer, group), changing,
-                    in_progress or unsettled or movable, staying,
-                )  # fmt: skip
+            if (respond := offered.respond) is not None:
+                offered.respond = None
+                may_stop = self._may_stop(address, offered.offer, group)
+                if may_stop and self._dismissed is not None:
+                    self._dismissed.add(address)
+                view = shared._replace(removed=self._is_removed(address, offered.offer, group), may_stop=may_stop)
                 respond(replies.encode(Status.OK, to_map(view)))
+
+    def _may_stop(self, address: str, offer: Offer, group: PolicyInput) -> bool:
+        if offer.closing_s is None or not group.target:
+            return False
+        if offer.passive or not self._raft.involves(address):
+            return True
+        if self._dismissed is not None:
+            # The leader stops last, or the others would wait for a permission that nobody can give.
+            waiting = {voter.address for voter in group.followers if voter.responds and not voter.is_staying}
+            return address != group.leader or waiting <= self._dismissed
+        return offer.done and address != group.leader and self._step is None and policy.followers_may_stop(group)
 
     def _is_removed(self, address: str, offer: Offer, group: PolicyInput) -> bool:
         """Return whether the group no longer counts on the data that the replica at ``address`` holds."""
@@ -320,25 +390,20 @@ class Manager:
         )
 
 
-def manage(env: Env, node: Node, replace_after_s: float, silence_s: float) -> None:
-    """Let a node manage its group whenever it is the leader.
-
-    Args:
-        silence_s: a voter counts as unresponsive once it has not kept up for this long.
-    """
+def handlers(env: Env, node: Node, config: NodeConfig) -> Handlers:
+    """Return the handlers with which a node manages its group whenever it is the leader."""
     manager: Manager | None = None
 
     def handle(method: Callable[..., None], connection: Connection, operation: list[Any], respond: Responder) -> None:
         nonlocal manager
         if manager is None or manager.term != node.raft.term:
-            manager = Manager(env, node, replace_after_s, silence_s)
+            manager = Manager(env, node, config)
         method(manager, connection, operation, respond)
 
-    for code, method in (
-        (Op.OFFER, Manager.offer),
-        (Op.REPLICAS, Manager.list_replicas),
-        (Op.RESIZE, Manager.resize),
-        (Op.MEMBER_ADD, Manager.change_members),
-        (Op.MEMBER_REMOVE, Manager.change_members),
-    ):
-        node.server.handlers[code] = partial(handle, method)
+    return {
+        Op.OFFER: partial(handle, Manager.offer),
+        Op.REPLICAS: partial(handle, Manager.list_replicas),
+        Op.RESIZE: partial(handle, Manager.resize),
+        Op.MEMBER_ADD: partial(handle, Manager.change_members),
+        Op.MEMBER_REMOVE: partial(handle, Manager.change_members),
+    }

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from tenure.cluster.config import NodeConfig
@@ -13,6 +13,7 @@ from tenure.cluster.platform import machine
 from tenure.cluster.platform.ports import Connection, Env, Hello, Welcome
 from tenure.cluster.protocol.status import NodeStatus
 from tenure.cluster.replica import metrics
+from tenure.cluster.server.context import Handlers
 from tenure.cluster.server.holders import Holders
 from tenure.cluster.server.server import Server
 from tenure.cluster.storage import Storage
@@ -22,6 +23,28 @@ from tenure.core.runtime import logs
 logger = logs.Logger(__name__)
 
 DISK_CHECK_S = 10.0
+
+
+class NodeOwner:
+    """What a replica adds to its node. This base class adds nothing."""
+
+    def handlers(self, node: Node) -> Handlers:
+        return {}
+
+    def complete_status(self, status: NodeStatus) -> NodeStatus:
+        return status
+
+    def add_details(self, status: NodeStatus) -> NodeStatus:
+        return status
+
+    def group_changed(self) -> None:
+        """Called when the node has saved its cluster id."""
+
+    def members_changed(self, members: Sequence[str]) -> None:
+        """Called when another member list takes effect."""
+
+    def replica_connected(self, address: str) -> None:
+        """Called when a replica connects as a client."""
 
 
 class Node:
@@ -37,7 +60,8 @@ class Node:
         config: NodeConfig,
         storage: Storage,
         fatal: Callable[[str], None],
-        tls: Credentials | None = None,
+        tls: Credentials | None,
+        owner: NodeOwner,
     ) -> None:
         from tenure.cluster.raft import RaftConfig, RaftNode
 
@@ -45,14 +69,20 @@ class Node:
         self._config = config
         self._storage = storage
         self._fatal = fatal
+        self._owner = owner
         self._closed = False
         self.failure: CoordinationError | None = None
         self.address = config.address
+        self.is_passive = config.passive
         self.others = () if config.passive else tuple(peer for peer in config.peers if peer != self.address)
         self.server = Server(
             env, new_cluster_id=lambda: storage.meta.cluster_id or env.entropy(16), peers_wall_s=self._peers_wall_s
         )
         self.server.on_cluster_id = self._learn_cluster_id
+        self.server.predecessors = storage.meta.predecessors
+        self.server.complete_status = owner.complete_status
+        self.server.add_details = self._add_details
+        self.server.handlers = owner.handlers(self)
         host_info = {**machine.describe(), "tls": tls is not None, "ephemeral": config.ephemeral}
         self.delay_ms = 0
         self.delayed_since: float | None = None
@@ -86,8 +116,8 @@ class Node:
         )
         self.net.on_removed = self.raft.removal_reported
         self.server.bind(self.raft)
-        self.raft.on_members(self.server.members_changed)
-        self.net.on_client = self.server.client_connected
+        self.raft.on_members(self._members_changed)
+        self.net.on_client = self._client_connected
         self._disk_free: int | None = None
         self._disk_total = 0
         self._holders = Holders(self.server, config.metrics_names)
@@ -100,6 +130,7 @@ class Node:
         storage: Storage,
         fatal: Callable[[str], None],
         tls: Credentials | None = None,
+        owner: NodeOwner | None = None,
     ) -> Node:
         """Open the sockets, and take part in the Raft group. The node closes ``storage``, even if it fails to start.
 
@@ -111,7 +142,7 @@ class Node:
             CoordinationError: the data is damaged. The message names the file.
         """
         try:
-            node = cls(env, config, storage, fatal, tls)
+            node = cls(env, config, storage, fatal, tls, owner or NodeOwner())
             await node.net.start()
         except BaseException:
             storage.close()
@@ -170,6 +201,11 @@ class Node:
         self.server.client_connected(theirs)
         return ours, replace(self.server.welcome(hello), cluster_id=self._storage.meta.cluster_id)
 
+    def leader(self) -> str:
+        """Return the leader if this node is in contact with it, or else an empty string."""
+        status = self.raft.status()
+        return (status.leader or "") if status.has_quorum else ""
+
     def voters(self) -> dict[str, bool]:
         """Return the voting members, including this node, and whether each is connected."""
         return {member.node_id: member.connected for member in self.raft.status().members if member.is_member}
@@ -202,11 +238,11 @@ class Node:
         status = self.server.status()._replace(disk_free_bytes=self._disk_free)
         return metrics.text(status, self._holders.read(), self._env.wall())
 
-    def add_details(self, status: NodeStatus) -> NodeStatus:
+    def _add_details(self, status: NodeStatus) -> NodeStatus:
         """Fill in the facts that only the health check needs."""
         raft, now = self.raft, self._env.clock()
         followers = [member for member in self.voters() if member != self.address] if raft.is_leader else []
-        return status._replace(
+        return self._owner.add_details(status)._replace(
             silent_ms={member: int(raft.silent_s(member) * 1000) for member in followers},
             leaderless_ms=int(raft.leaderless_s() * 1000),
             replace_after_ms=int(self._config.replace_after_s * 1000),
@@ -250,6 +286,16 @@ class Node:
     def _learn_cluster_id(self, cluster_id: bytes) -> None:
         if self._storage.meta.cluster_id != cluster_id:
             self._storage.meta.save(cluster_id=cluster_id)
+            self._owner.group_changed()
+
+    def _members_changed(self, members: Sequence[str]) -> None:
+        self.server.members_changed(members)
+        self._owner.members_changed(members)
+
+    def _client_connected(self, connection: Connection) -> None:
+        if connection.hello.role == "replica":
+            self._owner.replica_connected(connection.hello.node_id)
+        self.server.client_connected(connection)
 
     def _peers_wall_s(self) -> float:
         return max(self._env.wall(), self.raft.peers_wall_ms() / 1000.0)

@@ -31,7 +31,7 @@ from tenure.cluster.platform.sockets import allow_descriptors
 from tenure.cluster.platform.wakeup import Wakeup, sleep
 from tenure.cluster.protocol.limits import DESCRIPTORS_WANTED
 from tenure.cluster.replica.replica_files import ReplicaFiles, decode_error, encode_error
-from tenure.cluster.replica.runner import POLL_S, StandaloneRunner
+from tenure.cluster.replica.runner import POLL_S, StandaloneReplica
 from tenure.core.errors import CoordinationError, UsageError
 from tenure.core.runtime import logs
 from tenure.core.runtime.address import Address
@@ -113,7 +113,7 @@ def _interpreter() -> str:
 
 
 class ChildRunner:
-    """The parent's side, with the interface of ``NodeRunner``."""
+    """The parent's side, with the interface of ``Replica``."""
 
     node = None
 
@@ -250,7 +250,7 @@ class _Child(logging.Handler):
         try:
             config = _decode_config(fields, self._discover)
             files = ReplicaFiles(config, self._env.wall(), successor=False)
-            runner = StandaloneRunner(self._env, config, files, drain_s, self._wakeup.wake)
+            runner = StandaloneReplica(self._env, config, files, drain_s, self._wakeup.wake)
             await runner.start()
             self._channel.send("started")
             await self._serve(runner, parent)
@@ -258,7 +258,7 @@ class _Child(logging.Handler):
             await sleep(self._env, POLL_S)
             self._channel.send("failed", encode_error(error))
 
-    async def _serve(self, runner: StandaloneRunner, parent: int) -> None:
+    async def _serve(self, runner: StandaloneReplica, parent: int) -> None:
         try:
             # A sibling that the parent forked without Python's hooks can keep the socket open.
             while "closed" not in self._received and os.getppid() == parent:

@@ -1,181 +1,484 @@
-"""One replica: a data directory, and the node that runs on it.
+"""The lifecycle of one replica: a data directory, and the node that runs on it.
 
-A replica always runs a node, so that it answers at its address, but the node's part changes. A spare's node is empty
-until a leader dials it. A founder's node has the other founders as its peers. A passive replica keeps data that must
-not vote, so its node runs on an empty storage in memory and accepts no peers. Each change of part is saved first, and
-then restarts the node.
+``Replica._run`` is one loop over the phases in ``ReplicaPhase``. It surveys the other replicas, and carries out what
+the package ``group`` decides. ``Replica.follow`` acts on the leader's replies. Each change is saved first, and then
+restarts the node if that needs other settings.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
-from dataclasses import replace
+from math import inf
 from typing import Any, Final
 
-from tenure.cluster.config import ANY_HOSTS, NodeConfig
+from tenure.cluster.client.link.connector import TcpConnector
+from tenure.cluster.config import NodeConfig
+from tenure.cluster.group import forming
+from tenure.cluster.group.forming import FormingDecision
 from tenure.cluster.group.messages import GroupView, Offer
 from tenure.cluster.net.metrics_page import MetricsPage
 from tenure.cluster.net.tls import Credentials
 from tenure.cluster.platform import machine
-from tenure.cluster.platform.ports import Env
-from tenure.cluster.platform.wakeup import sleep
+from tenure.cluster.platform.ports import Connection, Env, Hello, Welcome
+from tenure.cluster.platform.wakeup import Streak, Wakeup, sleep
 from tenure.cluster.protocol.status import MemberStatus, NodeStatus, Report
-from tenure.cluster.replica.history import VoterHistory
-from tenure.cluster.replica.manager import manage
-from tenure.cluster.replica.node import Node
+from tenure.cluster.replica import manager
+from tenure.cluster.replica.contact import LeaderContact
+from tenure.cluster.replica.directory import DataDirectory, ReplicaPhase
+from tenure.cluster.replica.drain import Departure, NodeDrain, StaticDrain
+from tenure.cluster.replica.history import VoterHistory, report_absences
+from tenure.cluster.replica.node import Node, NodeOwner
 from tenure.cluster.replica.processes import Processes
+from tenure.cluster.replica.scout import Scout
 from tenure.cluster.replica.survivor import Survivor
+from tenure.cluster.server.context import Handlers
 from tenure.cluster.storage import INDEX, TERM, Meta, Storage
-from tenure.cluster.storage.storage import memory_storage
-from tenure.core.errors import CoordinationError, Unavailable, UsageError
+from tenure.core.errors import CoordinationError, Unavailable
 from tenure.core.runtime import logs
-from tenure.core.runtime.address import Address
 
 logger = logs.Logger(__name__)
 
+FORM_AFTER_S: Final = 2.0
+"""How long there must be no sign of a group before the replica acts on that."""
+ABANDON_AFTER_S: Final = 5.0
+"""How long a founder keeps to its attempt after the conditions for it have ended."""
+LOOK_S: Final = 0.5
+LOOK_AGAIN_S: Final = 5.0
+"""The interval between two looks at other replicas while the leader responds."""
+LEADER_LOOK_S: Final = 1.0
+"""The same for the leader. It is shorter than ``FORM_AFTER_S``, so that new replicas hear from it before they form."""
 READY_POLL_S: Final = 0.02
-VIEW_EXPIRY_S: Final = 2.5
-"""How long the leader's last reply counts as current."""
+REPORT_WAITING_S: Final = 5.0
+"""A reason for waiting is logged as a warning once it has lasted this long."""
 
 
-def _out_of_date(row: MemberStatus) -> MemberStatus:
-    """Return a member's row from the leader's last reply, without what may have changed since."""
-    role = "follower" if row.role == "leader" else row.role
-    return row._replace(role=role, connected=False, match_index=None, lag=None)
+class Replica(NodeOwner):
+    """Runs a replica's node on the event loop of ``env``, from ``start`` to ``close``.
 
-
-class Replica:
-    """Runs a replica's node on the event loop of ``env``. ``tracker.start_replica`` creates one.
+    Args:
+        drain_s: the longest time for which ``is_drained`` stays false.
+        on_failure: called once, if the replica stops itself.
+        on_node: called with each node that has started.
 
     Attributes:
         node: the running node, or None for a moment while it restarts.
         failure: the error that stopped the replica, or None.
-        founders: the replicas with which this one is trying to form a group.
-        sees: see ``Report``.
-        waiting: why the replica has not found its group or its leader, according to the tracker.
-        second_group: an address at which another group was last seen, or an empty string.
-        closing_since: when the replica's last process began to close, or None.
-        on_node: functions to call with each node that starts.
-        on_change: called when the replica has something new to tell the leader.
-        on_failure: called once, when the replica stops itself.
     """
 
-    storage: Storage
-    _part: NodeConfig
-
-    def __init__(self, env: Env, config: NodeConfig, processes: Processes) -> None:
+    def __init__(
+        self,
+        env: Env,
+        config: NodeConfig,
+        processes: Processes,
+        drain_s: float,
+        on_failure: Callable[[], object],
+        on_node: Callable[[Node], object],
+    ) -> None:
         self.env = env
         self.config = config
         self.processes = processes
         self.tls = None if config.tls is None else Credentials(config.tls)
         self.node: Node | None = None
         self.failure: CoordinationError | None = None
-        self.founders: tuple[str, ...] = ()
-        self.sees = b""
-        self.waiting: CoordinationError | None = None
-        self.second_group = ""
-        self.closing_since: float | None = None
-        self.discovered: list[str] = []
-        self.on_node: list[Callable[[Node], object]] = []
-        self.on_change: Callable[[], object] = lambda: None
-        self.on_failure: Callable[[], object] = lambda: None
+        self.directory = DataDirectory(env, config)
+        self._on_failure = on_failure
+        self._on_node = on_node
         self._zone = config.zone or machine.describe()["machine"] or machine.host_name()
-        self._view: GroupView | None = None
-        self._view_at = float("-inf")
-        self.survivor = Survivor(self)
+
+        self._connector = ReplicaConnector(self)
+        self._scout = Scout(env, config, self._connector, self.tls)
+        self._contact = LeaderContact(env, self._connector, self)
+        self._survivor = Survivor(self)
+        self._drain = NodeDrain(env, drain_s)
+        self._static_drain: StaticDrain | None = None
         self._history = VoterHistory()
+        self._metrics_page = MetricsPage(env, self._metrics, lambda: processes.state.rollout_ready)
+
+        self._sees = b""
+        self._same_decision = Streak(env)
+        self._no_group = Streak(env)
+        self._waiting: CoordinationError | None = None
+        self._warn_at = inf
+        self._voters_seen: int | None = None
+        self._news = Wakeup(env)
         self._started = asyncio.Event()
         self._closed = False
         self._tasks: set[asyncio.Task[None]] = set()
         self._last_node: Node | None = None
-        self._metrics_page = MetricsPage(env, self._metrics, lambda: self.processes.state.rollout_ready)
 
-    # Starting and stopping.
+    @property
+    def storage(self) -> Storage:
+        return self.directory.storage
 
-    async def start(self, storage: Storage) -> None:
-        """Start the node on the opened data directory. On failure, nothing is left open.
+    @property
+    def meta(self) -> Meta:
+        return self.directory.meta
+
+    @property
+    def address(self) -> str:
+        return str(self.directory.address)
+
+    @property
+    def is_placed(self) -> bool:
+        return self.directory.is_placed
+
+    @property
+    def view(self) -> GroupView | None:
+        return self._contact.view
+
+    @property
+    def is_closing(self) -> bool:
+        return self._drain.departure is not Departure.STAYING
+
+    @property
+    def second_group(self) -> str:
+        """An address at which this replica or its leader has recently seen another group, or an empty string."""
+        view = self.view
+        is_leader = view is not None and view.status.leader == self.address
+        return self._scout.second_group or ("" if view is None or is_leader else view.second_group)
+
+    # Starting.
+
+    async def start(self) -> None:
+        """Open the data directory and start the node. On failure, nothing is left open.
 
         Raises:
-            UsageError: an address cannot be used, or the directory belongs to another group.
+            UsageError: an address or the directory cannot be used, or the directory belongs to another group.
             CoordinationError: the data is damaged. The message names the file.
         """
-        self.storage = storage
+        await self.directory.open()
         try:
-            self._check_directory()
-            self._part = self._choose_part()
+            self.directory.prepare(self.processes.state)
             await self._start_node()
             if self.config.metrics is not None:
                 await self._metrics_page.listen(self.config.metrics)
         except BaseException:
             self.close()
             raise
-        self.spawn(self._await_readiness(), "tenure-readiness")
+        self.spawn(self._run(), "tenure-replica")
+        self.spawn(self._contact.run(), "tenure-contact")
+        self.spawn(self._become_ready(), "tenure-readiness")
+        self.spawn(report_absences(self.env, self.running, self.config.replace_after_s), "tenure-absences")
 
-    def _check_directory(self) -> None:
-        meta, state = self.meta, self.processes.state
-        if not self.is_managed and (mismatch := self.mismatch()):
-            raise mismatch
-        if self.config.ephemeral:
-            # A process that takes over from another must not form a new group while the old one's leases are held.
-            meta.save(cluster_id=state.cluster_id, predecessors=state.predecessors)
-        elif not meta.cluster_id and not meta.joined:
-            # An earlier attempt to form a group came to nothing, and the settings may have changed since.
-            self._save(voters=0)
+    async def _run(self) -> None:
+        looked_at = -inf
+        while True:
+            node = await self.running()
+            self._notice_resize()
+            if self._is_time_to_look(node, self.env.clock() - looked_at):
+                looked_at = self.env.clock()
+                await self._discover()
+                match self.directory.phase:
+                    case ReplicaPhase.SEARCHING | ReplicaPhase.FOUNDING:
+                        await self._find_group()
+                    case ReplicaPhase.STATIC | ReplicaPhase.SPARE | ReplicaPhase.VOTER | ReplicaPhase.PASSIVE:
+                        await self._watch_group()
+            await sleep(self.env, LOOK_S)
 
-    def mismatch(self) -> UsageError | None:
-        """Return an error if ``cluster_id`` names another group than the stored one.
+    def _is_time_to_look(self, node: Node, since_last_s: float) -> bool:
+        if self.view is not None and since_last_s < (LEADER_LOOK_S if node.raft.is_leader else LOOK_AGAIN_S):
+            return False
+        if self.directory.phase is not ReplicaPhase.STATIC:
+            return True
+        refused = bool(node.net.refusals())
+        leaderless = node.raft.leader is None
+        # A node that has not joined never starts an election, so it may still name a leader that is long gone.
+        return refused and leaderless if self.meta.joined else refused or leaderless
 
-        A managed replica then waits, because that group may turn out to have been recovered from the stored one.
-        """
-        meta, wanted = self.meta, self.config.cluster_id
-        if self.config.accepts(meta.cluster_id, meta.predecessors):
-            return None
-        return UsageError(
-            f"cluster_id is {wanted.hex()}, but the data directory belongs to the group {meta.cluster_id.hex()}",
-            "correct the setting, or use another data directory",
+    async def _discover(self) -> None:
+        await self._scout.discover()
+        await self.running()
+        self.directory.choose_address(self._scout.listed)
+        self.update()
+        await self.running()
+
+    def _notice_resize(self) -> None:
+        """Save that this member's static group has become a managed one."""
+        node = self.node
+        if node is not None and self.meta.joined and not self.meta.voters and node.raft.member_lists[0].voters:
+            self.update(voters=node.raft.member_lists[0].voters, address=self.address)
+
+    # Finding or forming a group.
+
+    async def _find_group(self) -> None:
+        survey = await self._scout.search(self.address)
+        if not await self._is_still_searching():
+            return
+        me = self.report()
+        decision = forming.decide(me, survey)
+        self._wait(decision.waiting)
+        if self._no_group.lasts(forming.has_nothing_to_protect(me, survey), FORM_AFTER_S):
+            self.processes.publish(rollout_ready=True)
+        if (group := decision.adopt) is not None:
+            leader = survey.led[group.cluster_id]
+            if not await self._contact.apply(leader, group.cluster_id):
+                text = f"the Raft leader at {leader} has not accepted this replica"
+                self._wait(Unavailable(text, "unless its group is stopping, check that this address can be reached"))
+            elif await self._is_still_searching():
+                self._adopt(group, leader)
+        elif decision.formed:
+            # Another founder has formed the group with this replica. The remaining founders may be gone.
+            formed = dict(decision.formed)
+            logger.info("raft.formed node=%s members=%s", self.address, ",".join(sorted(formed)))
+            self.update(restart=True, formed=formed, joined=True, voters=len(formed))
+        else:
+            self._found_group(decision)
+
+    async def _is_still_searching(self) -> bool:
+        await self.running()
+        return self.directory.phase in (ReplicaPhase.SEARCHING, ReplicaPhase.FOUNDING)
+
+    def _found_group(self, decision: FormingDecision) -> None:
+        """Begin or abandon an attempt to form a group, once that has been the decision for a while."""
+        if self.directory.phase is ReplicaPhase.SEARCHING:
+            self._sees = decision.sees
+            if self._same_decision.lasts(self.address in decision.founders and decision, FORM_AFTER_S):
+                logger.info("replica.forming node=%s founders=%s", self.address, ",".join(decision.founders))
+                self.directory.founders = decision.founders
+                self.update(restart=True, standing="active", voters=self.config.voters)
+            return
+        has_changed = (decision.founders, decision.sees) != (self.directory.founders, self._sees)
+        if self._same_decision.lasts(has_changed, ABANDON_AFTER_S):
+            logger.info("replica.forming_abandoned node=%s", self.address)
+            self.directory.founders = ()
+            self.update(restart=True, voters=0)
+
+    def _adopt(self, group: Report, leader: str) -> None:
+        """Become a spare of the group of another replica, and set aside any data from before."""
+        logger.info(
+            "replica.found_group node=%s cluster_id=%s at=%s", self.address, group.cluster_id.hex(), group.address
+        )
+        self._contact.switch_group(leader)
+        self._scout.forget_second_group()
+        self.become_spare(
+            cluster_id=group.cluster_id, predecessors=group.predecessors, inherited=group.inherited, voters=group.voters
         )
 
-    def _publish_group(self) -> None:
-        self.processes.publish(cluster_id=self.meta.cluster_id, predecessors=self.meta.predecessors)
+    # Watching for the leader, for a recovery and for a second group.
+
+    async def _watch_group(self) -> None:
+        may_recover = self.view is None and self.meta.voters > 0 and self.directory.has_data
+        more = [*self._scout.listed, *self._survivor.addresses()] if may_recover else []
+        survey = await self._scout.look(self.address, more, has_leader=self.view is not None)
+        await self.running()
+        me = self.report()
+        if group := forming.group_to_join(me, survey, has_leader=self.view is not None):
+            self._adopt(group, survey.led.get(group.cluster_id, ""))
+            return
+        if other := forming.second_group(me, survey):
+            self._scout.note_second_group(me, other)
+        self._contact.suggest(survey.leader_for(me.cluster_id))
+        if self.view is None:
+            recovering = await self._survivor.advance(survey) if may_recover else None
+            self._wait(recovering or self.directory.mismatch() or forming.why_no_leader(me, survey))
+
+    def _wait(self, why: CoordinationError | None) -> None:
+        """Record why the replica is waiting, and log each reason once if it lasts."""
+        self._news.wake()
+        if str(why) != str(self._waiting):
+            self._waiting = why
+            self._warn_at = self.env.clock() + REPORT_WAITING_S
+            if why is not None:
+                logger.info("replica.waiting node=%s reason=%s", self.address, why)
+        elif why is not None and self.env.clock() >= self._warn_at:
+            self._warn_at = inf
+            logger.warning("replica.waiting node=%s reason=%s", self.address, why)
+
+    # Talking to the leader: ``contact.Offerer``.
+
+    def needs_leader(self) -> bool:
+        if not self.directory.is_managed:
+            return not self.meta.joined
+        return self.is_placed and bool(self.meta.cluster_id or self.meta.joined) and self.directory.mismatch() is None
+
+    async def find_leader(self) -> str:
+        members = [address for address in self._known_members() if address != self.address]
+        survey = await self._scout.ask(self.address, members, until_led=self.meta.cluster_id)
+        return (await self.running()).leader() or survey.leader_for(self.meta.cluster_id)
+
+    def _known_members(self) -> list[str]:
+        """Return the members according to the leader's last reply, however old, and this node's own log."""
+        view = self._contact.last_view
+        own = self.node.voters() if self.node is not None and self.meta.joined else ()
+        return list(dict.fromkeys([*(() if view is None else view.members), *own]))
+
+    def offer(self) -> Offer:
+        view = self._contact.last_view
+        connected = () if self.node is None else (self.address, *self.node.net.connected())
+        holds_data = self.directory.has_data or not self.storage.empty
+        started_at = self.processes.state.started_at
+        return Offer(
+            cluster_id=self.meta.cluster_id,
+            zone=self._zone,
+            started_at=started_at,
+            proven=self.env.wall() - started_at >= self.config.replace_after_s,
+            closing_s=self._drain.closing_s,
+            done=self._drain.departure is Departure.DONE,
+            data_of=(self.meta.address or self.address) if holds_data else "",
+            passive=self.directory.is_passive,
+            unreached=() if view is None else tuple(member for member in view.members if member not in connected),
+        )
+
+    def follow(self, node: Node, view: GroupView) -> None:
+        group = view.status
+        votes = self.address in view.members and not self.directory.is_passive
+        node.server.redirect_to("" if votes else group.leader or "")
+        node.server.members_changed(view.members)
+        if self.directory.is_managed:
+            self._history.note(view.members, self.env.wall())
+        self._wait(None)
+        if group.voters != self._voters_seen:
+            self._voters_seen = group.voters
+            self._log_difference(view)
+        # A deposed leader may not know that this replica is being added.
+        is_removed = view.removed and group.term >= self.meta.term
+        was_client = group.voters and not self.meta.voters and not self.directory.has_data
+        if is_removed or was_client:
+            self.become_spare(cluster_id=bytes.fromhex(group.cluster_id), voters=group.voters)
+
+    def _log_difference(self, view: GroupView) -> None:
+        counts = (view.status.voters, self.report().wanted_voters)
+        if counts[0] != counts[1]:
+            logger.warning(
+                "replica.settings_differ node=%s group=%r configured=%r the replica follows the group, which "
+                "'tenure members resize' changes",
+                self.address, *(f"managed with {count} voters" if count else "static" for count in counts),
+            )  # fmt: skip
+        if not view.status.voters and self.address not in view.members:
+            logger.info("replica.client node=%s this address is not a member, so it works as a client", self.address)
+
+    # Readiness.
+
+    async def _become_ready(self) -> None:
+        while True:
+            await self.running()
+            problem = self.problem()
+            if problem is None:
+                # A static group gives this replica no vote, so it would not survive the rest of the rollout.
+                is_safe = self.meta.voters > 0 or self.config.discover is None
+                rollout_ready = is_safe or self.processes.state.rollout_ready
+                self.processes.publish(ready=True, rollout_ready=rollout_ready, problem=None)
+                if rollout_ready:
+                    return
+            elif str(problem) != str(self.processes.state.problem):
+                self.processes.publish(problem=problem)
+            await self._news.sleep(LOOK_S if self.directory.is_managed else READY_POLL_S)
+
+    def problem(self) -> CoordinationError | None:
+        """Return why a replica that has just started would not have taken its place now."""
+        node = self.node
+        phase = self.directory.phase
+        if node is None:
+            return Unavailable("the node is restarting", "try again")
+        if (view := self.view) is not None:
+            if view.changing:
+                return Unavailable("a voter is being replaced", "wait for that before you stop another replica")
+            return node.problem() if self.address in view.members and phase is not ReplicaPhase.PASSIVE else None
+        if phase is ReplicaPhase.STATIC:
+            return node.problem()
+        if known := self.directory.mismatch() or self._waiting:
+            return known
+        if phase in (ReplicaPhase.FOUNDING, ReplicaPhase.VOTER):
+            return node.problem() or Unavailable("the Raft leader has not responded yet", "try again")
+        return Unavailable("no Raft leader was found yet", "start a majority of the voters")
+
+    # Closing.
+
+    def begin_drain(self, departure: Departure = Departure.CLOSING) -> None:
+        """Tell the leader if this process is the replica's last, so that the vote moves while the work finishes."""
+        # The successor of an ephemeral node starts without its data.
+        is_last = self.config.ephemeral or not self.processes.has_successor()
+        if self._drain.advance(departure if is_last else Departure.STAYING):
+            self._contact.offer_soon()
+
+    def is_drained(self) -> bool:
+        """Return whether the node may stop. Poll this once the process has finished its own work."""
+        if self.failure is not None or self._closed:
+            return True
+        self._notice_resize()
+        self.begin_drain(Departure.DONE)
+        return self.node is not None and self._drain.is_over(self.node, self._reason_to_stop(self.node))
+
+    def _reason_to_stop(self, node: Node) -> str:
+        """Return why the node may stop now, or an empty string."""
+        if not self.meta.voters:
+            if self.directory.is_passive or not self.meta.joined:
+                return "not_voting"
+            self._static_drain = self._static_drain or StaticDrain(self.env, self._connector)
+            return self._static_drain.reason_to_stop(node, closing=self.is_closing)
+        if not self.is_closing:
+            return "has_successor"
+        # The permission remains valid without the leader that gave it.
+        if (last := self._contact.last_view) is not None and last.may_stop:
+            return "permitted"
+        votes = self.directory.phase in (ReplicaPhase.FOUNDING, ReplicaPhase.VOTER)
+        return "" if votes or self.view is not None else "not_voting"
+
+    def close(self) -> None:
+        """Stop the node and notify its clients. Existing leases remain valid."""
+        self._closed = True
+        for task in list(self._tasks):
+            task.cancel()
+        self._metrics_page.close()
+        try:
+            self._stop_node()
+        finally:
+            if self._static_drain is not None:
+                self._static_drain.close()
+
+    async def wait_closed(self) -> None:
+        if self._last_node is not None:
+            await self._last_node.net.wait_closed()
+
+    # Changing the saved state, and restarting the node. Call these only while the node is running.
+
+    def update(self, *, restart: bool = False, **changes: Any) -> None:
+        """Save changes of the meta file. The node also restarts if its address or its right to vote has changed."""
+        assert self.node is not None
+        self.directory.save(**changes)
+        self.group_changed()
+        if restart or (self.node.address, self.node.is_passive) != (self.address, self.directory.is_passive):
+            self._stop_node()
+            self.directory.reopen()
+            self.spawn(self._start_node(), "tenure-restart")
+
+    def become_spare(self, **changes: Any) -> None:
+        if self.storage.empty and not self.directory.has_data:
+            self.update(restart=True, standing="active", **changes)
+        else:
+            logger.info("replica.data_set_aside node=%s", self.address)
+            self.update(restart=True, **self.storage.discarding(), **changes)
 
     async def _start_node(self) -> None:
-        part, meta = self._part, self.meta
-        if self.is_managed and not part.passive:
-            self._save(address=part.address)
-        storage = memory_storage(self.env, meta.state.without_data()) if part.passive else self.storage
-        node = await Node.start(self.env, part, storage, self._node_failed, self.tls)
-        self.node = self._last_node = node
-        learn = node.server.on_cluster_id
-        node.server.on_cluster_id = lambda cluster_id: self._learned(learn, cluster_id)
-        node.server.complete_status, node.server.predecessors = self._complete_status, meta.predecessors
-        node.server.add_details = lambda status: self._add_details(node, status)
-        node.raft.on_members(lambda members: self._members_changed(node, members))
-        manage(self.env, node, self.config.replace_after_s, 2 * self.config.election_max_s)
-        self.processes.publish(address=part.address if self.is_placed else "")
-        self._publish_group()
-        self.survivor.serve(node)
-        for call in self.on_node:
-            call(node)
+        config = self.directory.node_config()
+        if self.directory.is_managed and not config.passive:
+            self.directory.save(address=config.address)
+        storage = self.directory.empty_storage() if config.passive else self.storage
+        node = self.node = self._last_node = await Node.start(
+            self.env, config, storage, self._node_failed, self.tls, self
+        )
+        node.watch_disk()
+        self.processes.publish(address=config.address if self.is_placed else "")
+        self.group_changed()
+        self._on_node(node)
         self._started.set()
-        self.on_change()
 
-    def _learned(self, save: Callable[[bytes], None], cluster_id: bytes) -> None:
-        save(cluster_id)
-        self._publish_group()
-        self.on_change()
-
-    def _members_changed(self, node: Node, members: Sequence[str]) -> None:
-        node.server.members_changed(members)
-        # In a managed group, the leader's replies are used instead, because they also reach a spare.
-        if not self.is_managed:
-            self._history.note(members, self.env.wall())
+    def _stop_node(self) -> None:
+        node = self.node
+        self.node = None
+        self._started.clear()
+        if node is not None:
+            node.close()
+        self.storage.close()
 
     async def running(self) -> Node:
         """Wait until the node is not restarting, and return it."""
         while self.node is None:
             await self._started.wait()
         return self.node
+
+    # Failures.
 
     def spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
         """Run a task until the replica closes. An error in it stops the replica."""
@@ -200,234 +503,90 @@ class Replica:
         if self.failure is None and not self._closed:
             self.failure = error
             self.processes.publish(problem=error)
-            self.on_failure()
+            self._on_failure()
 
-    def close(self) -> None:
-        """Stop the node and notify its clients. Existing leases remain valid."""
-        self._closed = True
-        for task in list(self._tasks):
-            task.cancel()
-        self._metrics_page.close()
-        self._stop_node()
+    # What the replica adds to its node: ``NodeOwner``.
 
-    async def wait_closed(self) -> None:
-        if self._last_node is not None:
-            await self._last_node.net.wait_closed()
+    def handlers(self, node: Node) -> Handlers:
+        return {**manager.handlers(self.env, node, self.config), **self._survivor.handlers(node)}
 
-    def _stop_node(self) -> None:
-        node, self.node = self.node, None
-        self._started.clear()
-        if node is not None:
-            node.close()
-        self.storage.close()
+    def group_changed(self) -> None:
+        self.processes.publish(cluster_id=self.meta.cluster_id, predecessors=self.meta.predecessors)
+        self._contact.offer_soon()
 
-    # The node's part, which follows from the settings and the saved state.
+    def members_changed(self, members: Sequence[str]) -> None:
+        # In a managed group, the leader's replies are used instead, because they also reach a spare.
+        if not self.directory.is_managed:
+            self._history.note(members, self.env.wall())
 
-    @property
-    def meta(self) -> Meta:
-        return self.storage.meta
+    def replica_connected(self, address: str) -> None:
+        self._scout.note_caller(address)
 
-    @property
-    def address(self) -> str:
-        return self._part.address
-
-    @property
-    def is_managed(self) -> bool:
-        return self.config.discover is not None or self.meta.voters > 0
-
-    @property
-    def is_passive(self) -> bool:
-        return self._part.passive
-
-    @property
-    def is_placed(self) -> bool:
-        """Whether the replica knows the address at which the others can reach it."""
-        return Address.parse(self.address).host not in ANY_HOSTS
-
-    @property
-    def has_data(self) -> bool:
-        return self.meta.joined or self.meta.is_restored
-
-    def _choose_part(self) -> NodeConfig:
-        config, meta = self.config, self.meta
-        if not self.is_managed:
-            forms = meta.is_restored or not (meta.cluster_id or config.cluster_id)
-            return replace(config, forms=forms, passive=meta.standing == "left")
-        address = self._choose_address()
-        moved = meta.joined and meta.address not in ("", str(address))
-        unusable = meta.standing == "left" or meta.is_restored or moved or self.mismatch() is not None
-        passive = unusable or address.host in ANY_HOSTS
-        return replace(
-            config, advertise=address, peers=self.founders, single=False, forms=bool(self.founders), passive=passive
-        )
-
-    def _choose_address(self) -> Address:
-        """Return the address to advertise. It is the wildcard address until discovery has given an answer."""
-        configured = self.config.advertise or self.config.listen
-        if configured.host not in ANY_HOSTS:
-            return configured
-        listed = [Address.parse(address) for address in self.discovered]
-        saved = [Address.parse(self.meta.address)] if self.meta.address and not self.storage.empty else []
-        for address in (*saved, *listed):
-            if address.port == configured.port and self.env.is_local(address.host):
-                return address
-        # Discovery may list this replica late or never, which only keeps it from founding a group.
-        host = next(filter(None, (self.env.source_address(address.host) for address in listed)), configured.host)
-        return Address(host, configured.port)
-
-    # Changes of part. Call these only while the node is running.
-
-    def _save(self, **changes: Any) -> None:
-        try:
-            self.meta.save(**changes)
-        except OSError as error:
-            raise CoordinationError(f"disk I/O failed on this node: {error}", "free some disk space") from error
-
-    def update(self, *, reopen: bool = False, **changes: Any) -> None:
-        """Save changes of the meta file, and restart the node if its part has changed or ``reopen`` is true."""
-        self._save(**changes)
-        self._publish_group()
-        discarded = self.meta.standing == "discarded"
-        if not (reopen or discarded or self._choose_part() != self._part):
-            self.on_change()
-            return
-        self._stop_node()
-        if not self.config.ephemeral:
-            self.storage = self.config.open_storage(self.env)
-        elif discarded:
-            self.storage = memory_storage(self.env, self.meta.state.without_data())
-        self._part = self._choose_part()
-        self.spawn(self._start_node(), "tenure-restart")
-
-    def try_to_form(self, founders: tuple[str, ...]) -> None:
-        """Commit to forming a group with these replicas, or give up the attempt if there are none."""
-        self.founders = founders
-        self.update(voters=self.config.voters if founders else 0)
-
-    def finish_forming(self, formed: dict[str, bytes]) -> None:
-        """Save the group that another founder has formed with this replica. The remaining founders may be gone."""
-        self.founders = tuple(formed)
-        logger.info("raft.formed node=%s members=%s", self.address, ",".join(sorted(formed)))
-        self.update(reopen=True, formed=formed, joined=True, voters=len(formed))
-
-    def adopt(self, report: Report) -> None:
-        """Become a spare of the group of another replica, and set aside any data from before."""
-        logger.info(
-            "replica.found_group node=%s cluster_id=%s at=%s", self.address, report.cluster_id.hex(), report.address
-        )
-        self._view = None
-        self.become_spare(
-            cluster_id=report.cluster_id,
-            predecessors=report.predecessors,
-            inherited=report.inherited,
-            voters=report.voters,
-        )
-
-    def become_spare(self, **changes: Any) -> None:
-        self.founders = ()
-        if self.storage.empty and not self.has_data:
-            self.update(reopen=True, standing="active", **changes)
-        else:
-            logger.info("replica.data_set_aside node=%s", self.address)
-            self.update(**self.storage.discarding(), **changes)
-
-    # What the replica knows about its group, and what it tells others.
-
-    @property
-    def view(self) -> GroupView | None:
-        """The leader's latest reply, unless it is out of date."""
-        return self._view if self.env.clock() - self._view_at < VIEW_EXPIRY_S else None
-
-    def set_view(self, view: GroupView | None) -> None:
-        """Record the leader's reply, or with None that contact with the leader was lost."""
-        self._view, self._view_at = view or self._view, float("-inf") if view is None else self.env.clock()
-        if view is not None and self.is_managed:
-            self._history.note(view.members, self.env.wall())
-        if self.node is not None:
-            follows_raft = view is None or (self.address in view.members and not self.is_passive)
-            self.node.server.redirect_to("" if view is None or follows_raft else view.status.leader or "")
-            if view is not None:
-                self.node.server.members_changed(view.members)
-
-    def known_members(self) -> list[str]:
-        """Return the members according to the leader's last reply, however old, and this node's own log."""
-        own = self.node.raft.status().voting_members if self.node is not None and self.meta.joined else []
-        return list(dict.fromkeys([*(self._view.members if self._view is not None else ()), *own]))
-
-    def offer(self) -> Offer:
-        connected = () if self.node is None else (self.address, *self.node.net.connected())
-        members = [] if self._view is None else self._view.members
-        holds_data = self.has_data or not self.storage.empty
-        return Offer(
-            self.meta.cluster_id, self._zone, self.processes.state.started_at,
-            -1.0 if self.closing_since is None else self.env.clock() - self.closing_since,
-            (self.meta.address or self.address) if holds_data else "", self.is_passive,
-            tuple(member for member in members if member not in connected),
-        )  # fmt: skip
-
-    def report(self) -> Report:
-        meta, journal = self.meta, self.storage.journal
-        last = (journal[-1][TERM], journal[-1][INDEX]) if len(journal) else (0, 0)
-        report = Report(
-            self.address, meta.incarnation, meta.cluster_id, meta.predecessors, meta.voters,
-            0 if self.config.discover is None else self.config.voters, self._zone, self.processes.state.started_at,
-            self.has_data, self.is_passive, last, tuple(meta.formed.items()) if meta.joined else (), self.sees,
-            self.closing_since is not None, self.config.cluster_id,
-        )  # fmt: skip
-        return self.survivor.describe(report)
-
-    def _complete_status(self, status: NodeStatus) -> NodeStatus:
+    def complete_status(self, status: NodeStatus) -> NodeStatus:
         """Add this replica's report to its node's status. A node that is no member describes the group, not itself."""
-        view, role = self._view, "spare" if self.is_managed else "client"
-        if self.is_passive or not (status.member or (view is not None and self.address in view.members)):
+        view = self._contact.last_view
+        phase = self.directory.phase
+        role = "spare" if self.directory.is_managed else "client"
+        if phase is ReplicaPhase.PASSIVE or not (status.member or (view is not None and self.address in view.members)):
             if view is not None:
                 status = status._replace(**view.status._asdict())._replace(role=role, has_quorum=self.view is not None)
                 if not status.has_quorum:
                     status = status._replace(leader=None, members=tuple(map(_out_of_date, status.members)))
-            elif self.is_passive or (self.is_managed and not self.founders):
+            elif phase not in (ReplicaPhase.STATIC, ReplicaPhase.FOUNDING):
                 status = status._replace(role=role, members=(), cluster_id=self.meta.cluster_id.hex())
-        problem = None if status.has_quorum else self._problem()
-        return status._replace(
-            report=self.report(),
-            problem="" if problem is None else str(problem),
-            second_group=self.second_group,
-        )
+        problem = None if status.has_quorum else self.problem()
+        return status._replace(report=self.report(), problem=str(problem or ""), second_group=self.second_group)
 
-    def _add_details(self, node: Node, status: NodeStatus) -> NodeStatus:
+    def add_details(self, status: NodeStatus) -> NodeStatus:
         # The list of replicas lets a recovery find all survivors from any of them.
-        replicas = [*self.known_members(), *self.discovered, *self.config.peers]
-        return node.add_details(status)._replace(replicas=tuple(replicas), changes=tuple(self._history.changes))
+        replicas = (*self._known_members(), *self._scout.listed)
+        return status._replace(replicas=replicas, changes=tuple(self._history.changes))
+
+    def report(self) -> Report:
+        meta = self.meta
+        journal = self.storage.journal
+        report = Report(
+            address=self.address,
+            incarnation=meta.incarnation,
+            cluster_id=meta.cluster_id,
+            predecessors=meta.predecessors,
+            voters=meta.voters,
+            wanted_voters=0 if self.config.discover is None else self.config.voters,
+            zone=self._zone,
+            started_at=self.processes.state.started_at,
+            has_data=self.directory.has_data,
+            passive=self.directory.is_passive,
+            position=(journal[-1][TERM], journal[-1][INDEX]) if len(journal) else (0, 0),
+            founders=tuple(meta.formed.items()) if meta.joined else (),
+            sees=self._sees,
+            closing=self.is_closing,
+            wanted_id=self.config.cluster_id,
+        )
+        return self._survivor.describe(report)
 
     def _metrics(self) -> str:
         assert self._last_node is not None
         return self._last_node.metrics()
 
-    # Readiness.
 
-    async def _await_readiness(self) -> None:
-        while True:
-            await self.running()
-            problem = self._problem()
-            if problem is None:
-                self.processes.publish(ready=True, rollout_ready=True, problem=None)
-                return
-            if str(problem) != str(self.processes.state.problem):
-                self.processes.publish(problem=problem)
-            await sleep(self.env, READY_POLL_S)
+def _out_of_date(row: MemberStatus) -> MemberStatus:
+    """Return a member's row from the leader's last reply, without what may have changed since."""
+    role = "follower" if row.role == "leader" else row.role
+    return row._replace(role=role, connected=False, match_index=None, lag=None)
 
-    def _problem(self) -> CoordinationError | None:
-        """Return why a replica that has just started would not be ready now."""
-        node, view = self.node, self.view
-        if node is None:
-            return Unavailable("the node is restarting", "try again")
-        if view is None and (self.is_managed or self.is_passive):
-            if known := self.mismatch() or self.waiting:
-                return known
-            if self.is_passive or not (self.founders or self.meta.joined):
-                return Unavailable("no Raft leader was found yet", "start a majority of the voters")
-            return node.problem() or Unavailable("the Raft leader has not responded yet", "try again")
-        if view is not None and view.changing:
-            return Unavailable("a voter is being replaced", "wait for that before you stop another replica")
-        if view is not None and (self.is_passive or self.address not in view.members):
-            return None
-        return node.problem()
+
+class ReplicaConnector(TcpConnector):
+    """Connects to a replica's own node in memory, and to the other nodes over sockets."""
+
+    def __init__(self, replica: Replica) -> None:
+        super().__init__([], replica.config.secrets, tls=replica.tls)
+        self.endpoints = list(dict.fromkeys([replica.config.address, *replica.config.peers]))
+        self._replica = replica
+
+    async def open(
+        self, env: Env, address: str, hello: Hello, server_name: str | None = None
+    ) -> tuple[Connection, Welcome]:
+        node = self._replica.node
+        if node is not None and address == node.address:
+            return await node.open_client(hello)
+        return await super().open(env, address, hello, server_name)

@@ -22,8 +22,8 @@ from tenure.cluster.platform.wakeup import Wakeup
 from tenure.cluster.replica.delay import DelayMeter
 from tenure.cluster.replica.node import Node
 from tenure.cluster.replica.node_process import ChildRunner
+from tenure.cluster.replica.replica import Replica
 from tenure.cluster.replica.replica_files import NODE, SUCCESSORS, ReplicaFiles
-from tenure.cluster.replica.runner import NodeRunner
 from tenure.core.errors import CoordinationError, Unavailable
 from tenure.core.runtime import logs
 from tenure.core.runtime.address import Address
@@ -62,7 +62,7 @@ class SharedNode:
         self._config = config
         self.timeout_s = drain_s
         self.files = ReplicaFiles(config, env.wall())
-        self.runner: NodeRunner | ChildRunner | None = None
+        self.runner: Replica | ChildRunner | None = None
         self._client: RaftBackend | None = None
         self._failure: CoordinationError | None = None
         self._blocked_since: float | None = None
@@ -164,14 +164,12 @@ class SharedNode:
             self._backoff_s = FAILURE_BACKOFF_S
         return self._back_off()
 
-    def _new_runner(self) -> NodeRunner | ChildRunner:
+    def _new_runner(self) -> Replica | ChildRunner:
         if self._config.node_process:
             return ChildRunner(self._env, self._config, self.timeout_s, self._wakeup.wake)
-        runner = NodeRunner(self._env, self._config, self.files, self.timeout_s, self._wakeup.wake)
-        runner.replica.on_node.append(self._node_started)
-        return runner
+        return Replica(self._env, self._config, self.files, self.timeout_s, self._wakeup.wake, self._node_started)
 
-    async def _supervise(self, runner: NodeRunner | ChildRunner) -> None:
+    async def _supervise(self, runner: Replica | ChildRunner) -> None:
         self.runner, self._failure, delay = runner, None, DelayMeter(self._env)
         logger.info("shared_node.started node=%s pid=%d", self._config.address, process_id())
         self._settle()

@@ -25,7 +25,7 @@ from tenure.cluster.recovery import directories
 from tenure.cluster.recovery.backup import ID_BYTES, Backup, NewGroupState, inherited_state, new_group_state
 from tenure.cluster.replica.node import Node
 from tenure.cluster.server import replies
-from tenure.cluster.server.context import Responder
+from tenure.cluster.server.context import Handlers, Responder
 from tenure.cluster.storage import Storage
 from tenure.cluster.storage.meta import split_ids
 from tenure.cluster.storage.offline import StoppedNodeData, read_set_aside
@@ -163,8 +163,8 @@ class Survivor:
 
     # A recovery by command.
 
-    def serve(self, node: Node) -> None:
-        """Let a node of the replica answer LEAVE and RECOVER."""
+    def handlers(self, node: Node) -> Handlers:
+        """Return the handlers with which a node of the replica answers LEAVE and RECOVER."""
 
         def handle(connection: Connection, operation: list[Any], respond: Responder) -> None:
             if connection.hello.role == "admin":
@@ -172,7 +172,7 @@ class Survivor:
             else:
                 respond(replies.bad_request("recovering a Raft group requires the admin role"))
 
-        node.server.handlers[Op.LEAVE] = node.server.handlers[Op.RECOVER] = handle
+        return {Op.LEAVE: handle, Op.RECOVER: handle}
 
     async def _answer(self, node: Node, operation: list[Any], respond: Responder) -> None:
         async with self._busy:

@@ -22,6 +22,7 @@ TICK = pack([int(Op.TICK)])
 
 Responder = Callable[[bytes], None]
 """Sends the reply to one request."""
+Handlers = dict[int, Callable[[Connection, list[Any], Responder], None]]
 
 
 class ServerContext(ABC):
@@ -52,7 +53,7 @@ class ServerContext(ABC):
         self.record_changes = RecordChanges(self.table)
         self.cluster_clock = ClusterClock(env.clock)
         self.refused: dict[str, int] = {}
-        self.handlers: dict[int, Callable[[Connection, list[Any], Responder], None]] = {}
+        self.handlers: Handlers = {}
         self.redirect = ""
         self.add_details: Callable[[NodeStatus], NodeStatus] = lambda status: status
 

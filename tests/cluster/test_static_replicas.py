@@ -73,7 +73,7 @@ def test_node_returns_after_its_disk_was_full(
     fleet.form()
     leader = fleet.leader()
     full, other = (address for address in fleet.peers if address != leader)
-    incarnation, save = fleet.running[full]._backend.shutdown.drain.runner.replica.meta.incarnation, Meta.save  # type: ignore[union-attr]
+    incarnation, save = fleet.running[full]._backend.shutdown.drain.runner.meta.incarnation, Meta.save  # type: ignore[union-attr]
 
     def save_unless_full(meta: Meta, **changes: Any) -> None:
         if meta.incarnation == incarnation and "term" in changes:

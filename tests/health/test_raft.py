@@ -15,7 +15,7 @@ import pytest
 import tenure
 import tenure.types
 from tenure.cluster.client import operations
-from tenure.cluster.replica import delay, node, tracker
+from tenure.cluster.replica import delay, node, replica
 from tenure.core.values import moment
 from tenure.health import backend
 from tests.cli.test_any_address import run
@@ -108,7 +108,7 @@ def test_the_command_reports_a_group_that_it_cannot_reach(tmp_path: Path) -> Non
 def test_a_second_group_is_reported_until_it_stops(
     fleet: Fleet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tracker, "LOOK_AGAIN_S", 0.25)
+    monkeypatch.setattr(replica, "LOOK_AGAIN_S", 0.25)
     other = Fleet(tmp_path / "other")
     try:
         own, strangers = other.pool.map(Fleet.form, (fleet, other))

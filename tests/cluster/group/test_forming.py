@@ -6,15 +6,18 @@ from typing import Any
 
 import pytest
 
-from tenure.cluster.group.forming import FormingDecision, Survey, decide
+from tenure.cluster.group.forming import FormingDecision, Survey, decide, has_nothing_to_protect
 from tenure.cluster.protocol.status import Report
+from tenure.core.errors import AuthenticationError
 
 pytestmark = pytest.mark.quick
 
 OLD, NEW = b"o" * 16, b"n" * 16
 
 
-def decision(listed: str, answering: str | None = None, led: bytes = b"", **changes: dict[str, Any]) -> FormingDecision:
+def decision(
+    listed: str, answering: str | None = None, led: tuple[bytes, ...] = (), **changes: dict[str, Any]
+) -> FormingDecision:
     """Return the decision of ``a``. The replicas are empty and have found ``listed``, unless ``changes`` differ."""
 
     def reports(sees: bytes) -> dict[str, Report]:
@@ -27,7 +30,7 @@ def decision(listed: str, answering: str | None = None, led: bytes = b"", **chan
 
     me = Report("a", b"a", wanted_voters=3)
     sees = decide(me, Survey(listed, reports(b""), {})).sees
-    return decide(me, Survey(listed, reports(sees), {}, [led]))
+    return decide(me, Survey(listed, reports(sees), {}, dict.fromkeys(led, "leader")))
 
 
 def test_oldest_replicas_in_different_zones_are_the_founders() -> None:
@@ -47,7 +50,9 @@ def test_oldest_replicas_in_different_zones_are_the_founders() -> None:
         (decision("abc", "abcd", d={"sees": b"others"}), "at d has found a different set"),
         (decision("abc", b={"wanted_voters": 5}), "it wants 5 voters"),
         (decision("abc", b={"has_data": True}), "at b has formed a Raft group"),
-        (decision("abc", b={"cluster_id": OLD}, c={"cluster_id": NEW}), "more than one Raft group"),
+        (decision("abc", b={"closing": True}), "at b is closing"),
+        (decision("abc", b={"cluster_id": OLD}), "at b has no leader"),
+        (decision("abc", led=(OLD, NEW), b={"cluster_id": OLD}, c={"cluster_id": NEW}), "more than one Raft group"),
     ],
 )
 def test_replica_waits_and_says_why(found: FormingDecision, reason: str) -> None:
@@ -58,10 +63,10 @@ def test_replica_waits_and_says_why(found: FormingDecision, reason: str) -> None
 @pytest.mark.parametrize(
     "found",
     [
-        decision("abcd", "ac", c={"cluster_id": NEW}),
-        decision("abd", "abcd", c={"cluster_id": NEW}),
-        decision("abc", b={"cluster_id": OLD}, c={"cluster_id": NEW, "predecessors": (OLD,)}),
-        decision("abc", led=NEW, b={"cluster_id": OLD}, c={"cluster_id": NEW}),
+        decision("abcd", "ac", led=(NEW,), c={"cluster_id": NEW}),
+        decision("abd", "abcd", led=(NEW,), c={"cluster_id": NEW}),
+        decision("abc", led=(NEW,), b={"cluster_id": OLD}, c={"cluster_id": NEW, "predecessors": (OLD,)}),
+        decision("abc", led=(NEW,), b={"cluster_id": OLD}, c={"cluster_id": NEW}),
     ],
     ids=["others silent", "no longer listed", "recovered", "only one has a leader"],
 )
@@ -76,3 +81,32 @@ def test_attempt_is_resumed_only_with_the_same_data_directory() -> None:
 
     assert dict(formed_with(b"a").formed).keys() == {"a", "b", "d"}
     assert not formed_with(b"earlier").formed
+
+
+def test_replicas_that_were_found_earlier_count_although_discovery_omits_them() -> None:
+    assert decision("cd", "abcd").founders == ("a", "b", "c")
+
+
+@pytest.mark.parametrize(
+    ("other", "expected"),
+    [
+        (Report("b", b"b"), True),
+        (ConnectionRefusedError(), True),
+        (ConnectionResetError(), True),
+        (Report("b", b"b", cluster_id=OLD), False),
+        (Report("b", b"b", has_data=True), False),
+        (TimeoutError(), False),
+        (ConnectionError("no response within 1.5 s"), False),
+        (AuthenticationError("different secrets"), False),
+    ],
+)
+def test_there_is_nothing_to_protect_only_if_no_address_can_hide_a_group(
+    other: Report | Exception, expected: bool
+) -> None:
+    me = Report("a", b"a")
+    reports = {"b": other} if isinstance(other, Report) else {}
+    errors = {} if isinstance(other, Report) else {"b": other}
+    survey = Survey("ab", {"a": me, **reports}, errors)
+    assert has_nothing_to_protect(me, survey) == expected
+    assert not has_nothing_to_protect(me._replace(wanted_id=OLD), survey)
+    assert not has_nothing_to_protect(me, Survey("b", reports, errors))

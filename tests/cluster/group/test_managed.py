@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import subprocess
 import sys
-from concurrent import futures
 
 import pytest
 
 import tenure
 from tenure.cluster.group.messages import Offer
-from tenure.cluster.replica import tracker
+from tenure.cluster.replica import replica as lifecycle
 from tenure.cluster.replica.replica import Replica
 from tests.cluster.group.support import WITHIN_S, Fleet
 from tests.support import eventually
@@ -53,7 +52,7 @@ def test_new_replicas_join_the_old_group_after_a_blue_green_switch(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch, pinned: bool
 ) -> None:
     blue = fleet.form()
-    monkeypatch.setattr(tracker, "FORM_AFTER_S", 2 * WITHIN_S)
+    monkeypatch.setattr(lifecycle, "FORM_AFTER_S", 2 * WITHIN_S)
     fleet.running[blue[0]].records.put("key", b"value")
     settings = {"cluster_id": fleet.running[blue[0]].status().cluster_id} if pinned else {}
     fleet.listed.clear()
@@ -66,17 +65,16 @@ def test_new_replicas_join_the_old_group_after_a_blue_green_switch(
 
 
 def test_blue_green_switch_forms_no_group_beside_one_without_a_quorum(
-    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+    fleet: Fleet, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     survivor, *lost = fleet.form()
-    monkeypatch.setattr(tracker, "FORM_AFTER_S", 2 * WITHIN_S)
-    cluster_id = fleet.running[survivor].status().cluster_id
+    monkeypatch.setattr(lifecycle, "FORM_AFTER_S", 2 * WITHIN_S)
     fleet.kill(*lost)
     eventually(lambda: not fleet.running[survivor].status().has_quorum, WITHIN_S)
     fleet.listed.clear()
-    green, *_ = [fleet.running[fleet.start()] for _ in range(3)]
-    eventually(lambda: green.status().cluster_id, WITHIN_S)
-    assert green.status().cluster_id == cluster_id
+    green, *_ = [fleet.start() for _ in range(3)]
+    eventually(lambda: f"node={green} reason=the Raft group has no leader" in caplog.text, WITHIN_S)
+    assert not fleet.running[green].status().cluster_id
 
 
 def test_spare_does_not_report_dead_voters_as_connected(fleet: Fleet) -> None:
@@ -95,31 +93,40 @@ def test_voter_that_closed_without_a_spare_is_replaced_as_soon_as_one_appears(fl
     assert fleet.voters() == {*addresses, new} - {leader}
 
 
-def test_voter_waits_for_a_spare_if_a_running_replica_needs_it(fleet: Fleet, caplog: pytest.LogCaptureFixture) -> None:
-    first, second, third = fleet.form()
-    fleet.close(first)
-    closing = fleet.pool.submit(fleet.close, second)
-    eventually(lambda: f"node.draining node={second}" in caplog.text, WITHIN_S)
-    assert not futures.wait([closing], timeout=3).done
-    new = fleet.start()
-    closing.result(WITHIN_S)
-    assert fleet.voters() >= {third, new}
+@pytest.mark.shows("M2")
+def test_group_shrinks_to_one_voter_and_grows_back(fleet: Fleet, caplog: pytest.LogCaptureFixture) -> None:
+    addresses = fleet.form(ephemeral=True)
+    stays = min(set(addresses) - {fleet.leader()})
+    fleet.close(*set(addresses) - {stays})
+    assert fleet.voters() == {stays}
+    fleet.running[stays].records.put("key", b"value", timeout=WITHIN_S)
+    new = [fleet.start(ephemeral=True) for _ in range(2)]
+    fleet.await_voters(stays, *new)
+    fleet.kill(stays)
+    assert fleet.running[new[0]].records.get("key", timeout=WITHIN_S) is not None
     assert "node.drain_timeout" not in caplog.text
 
 
-def test_voter_waits_for_a_spare_although_the_leader_has_no_current_offers(
-    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A pause of the leader makes all offers lapse, so it briefly reports that no replica is staying."""
-    set_view = Replica.set_view
-    monkeypatch.setattr(Replica, "set_view", lambda self, view: set_view(self, view and view._replace(staying=0)))
-    first, second, third = fleet.form()
-    fleet.close(first)
-    closing = fleet.pool.submit(fleet.close, second)
-    assert not futures.wait([closing], timeout=3).done
-    new = fleet.start()
-    closing.result(WITHIN_S)
-    assert fleet.voters() >= {third, new}
+@pytest.mark.shows("M1")
+def test_voter_closes_right_after_another_has_crashed(fleet: Fleet) -> None:
+    first, second, third, spare = fleet.form(4)
+    fleet.kill(first)
+    fleet.close(second)
+    fleet.running[third].records.put("key", b"value", timeout=WITHIN_S)
+    eventually(lambda: fleet.voters() >= {third, spare}, WITHIN_S)
+
+
+@pytest.mark.shows("M6")
+def test_resize_turns_a_single_node_into_a_managed_group(fleet: Fleet) -> None:
+    single = fleet.start(discover=None, single=True)
+    fleet.running[single].records.put("key", b"value", timeout=WITHIN_S)
+    new = [fleet.start(ready_timeout=WITHIN_S) for _ in range(3)]
+    assert not any(fleet.running[each].rollout_ready() for each in new)
+    fleet.connect(role="admin").members.resize(3)
+    eventually(lambda: all(fleet.running[each].rollout_ready() for each in new), WITHIN_S)
+    fleet.close(single)
+    fleet.await_voters(*new)
+    assert fleet.running[new[0]].records.get("key", timeout=WITHIN_S) is not None
 
 
 def test_closing_all_replicas_moves_no_vote(
@@ -247,7 +254,10 @@ lease.lost.on_set(lambda *_: print("told to stop", flush=True))
 """
 
 
-def test_lease_is_renewed_and_its_holder_is_told_while_the_exit_waits_for_a_spare(fleet: Fleet) -> None:
+def test_lease_is_renewed_and_its_holder_is_told_while_the_exit_waits_for_a_spare(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tenure.cluster.group.policy.SHRINK_AFTER_S", 600.0)
     first, second, third = addresses = fleet.form()
     fleet.listed.append(leaving := f"127.0.0.1:{free_ports(1)[0]}")
     command = [sys.executable, "-c", HOLDER.format(address=leaving, listed=addresses)]

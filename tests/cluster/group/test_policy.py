@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
-from math import inf
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
 from tenure.cluster.group.policy import (
     CLOSING_DELAY_S,
+    HEARD_S,
     SETTLE_S,
+    SHRINK_AFTER_S,
     PolicyInput,
     Spare,
     Voter,
     dominant_zone,
+    followers_may_stop,
+    is_winding_down,
     next_step,
 )
 
@@ -21,9 +25,13 @@ pytestmark = pytest.mark.quick
 
 REPLACE_AFTER_S = 30.0
 CLOSING = {"closing_s": CLOSING_DELAY_S}
+DONE = {**CLOSING, "done": True}
+OVERDUE = {"closing_s": SHRINK_AFTER_S}
+SILENT = {"silent_s": 1.0}
 UNCONNECTED = {"can_lead": False}
 DEAD = {"silent_s": REPLACE_AFTER_S}
 S, T = Spare("s", "zone-s", 100.0), Spare("t", "zone-t", 101.0)
+PROVEN = S._replace(proven=True)
 
 
 def group(
@@ -46,7 +54,7 @@ CASES = {
     "closing, without a spare": (group(b=CLOSING, spares=()), None),
     "closing, and its spare votes": (group("abcd", b=CLOSING, leading_s=0), "remove b"),
     "closed before a spare appeared": (group(b={**CLOSING, "silent_s": 0.1}), "add s for b"),
-    "to be replaced on request": (group(c={"closing_s": inf}), "add s"),
+    "to be replaced on request": (group(c={"evicted": True}), "add s"),
     "leader closing": (group(a=CLOSING), "transfer b"),
     "leader closing, without a spare": (group(a=CLOSING, spares=()), "transfer b"),
     "leader closing, oldest not connected": (group(a=CLOSING, b=UNCONNECTED), "transfer c"),
@@ -67,7 +75,20 @@ CASES = {
     "dead, and another closing": (group(b=CLOSING, c=DEAD), "add s for c"),
     "moved to another address": (group(c={**DEAD, "stranded": True}, spares=()), "remove c"),
     "moved, beside a spare": (group(c={**DEAD, "stranded": True}), "add s for c"),
-    "only just moved": (group(c={"silent_s": 1.0, "stranded": True}, spares=()), None),
+    "only just moved": (group(c={"silent_s": 1.0, "stranded": True}, spares=()), "remove c"),
+    "dead among five, without a spare": (group("abcde", target=5, c=DEAD, spares=()), "remove c"),
+    "just closed among five": (group("abcde", target=5, c={**CLOSING, **SILENT}, spares=()), None),
+    # The group shrinks.
+    "overdue, and a majority stays": (group(b=OVERDUE, spares=()), None),
+    "two overdue": (group(b=OVERDUE, c=OVERDUE, spares=()), "remove b"),
+    "two almost overdue": (group(b={"closing_s": SHRINK_AFTER_S - 0.01}, c=CLOSING, spares=()), None),
+    "two overdue, beside a slow spare": (group(b=OVERDUE, c=OVERDUE), "remove b"),
+    "overdue, and another silent": (group(b=OVERDUE, c=SILENT, spares=()), "remove c"),
+    "overdue, right after an election": (group(b=OVERDUE, c=SILENT, spares=(), leading_s=0), None),
+    "overdue among two": (group("ab", b=OVERDUE, spares=()), "remove b"),
+    "all overdue": (group(a=OVERDUE, b=OVERDUE, c=OVERDUE, spares=()), None),
+    "three of five stay": (group("abcde", target=5, b=OVERDUE, c=SILENT, spares=()), "remove c"),
+    "too many, and the closing one is needed": (group("abcde", b=CLOSING, c=SILENT, d=SILENT), "remove d"),
     # The number of voters is wrong.
     "too few": (group("ab"), "add s"),
     "too few, without a spare": (group(target=5, spares=()), None),
@@ -80,6 +101,9 @@ CASES = {
     "oldest spare in a voter's zone": (group(c=DEAD, b={"zone": "zone-s"}), "add t for c"),
     "oldest spare in the dead voter's zone": (group(c={**DEAD, "zone": "zone-s"}), "add s for c"),
     "all voters in one zone": (group(b={"zone": "zone-a"}, c={"zone": "zone-a"}), None),
+    "two in one zone, and a proven spare": (group(b={"zone": "zone-a"}, spares=(PROVEN,)), "add s"),
+    "its zone has only one fewer": (group(b={"zone": "zone-a"}, c={"zone": "zone-s"}, spares=(PROVEN,)), None),
+    "two in one zone, one silent": (group(b={"zone": "zone-a"}, c=SILENT, spares=(PROVEN,)), None),
 }
 
 
@@ -92,3 +116,28 @@ def test_next_step(state: PolicyInput, expected: str | None) -> None:
 @pytest.mark.parametrize(("zones", "expected"), [("abc", ""), ("aba", "a"), ("aabbc", ""), ("ababa", "a")])
 def test_dominant_zone(zones: str, expected: str) -> None:
     assert dominant_zone(zones) == expected
+
+
+def nobody_stays(**voters: Any) -> PolicyInput:
+    return replace(group(spares=(), **voters), others_stay=False)
+
+
+PERMISSIONS = {
+    "a majority stays": (group(b=DONE, spares=()), "stop"),
+    "a spare can take the vote": (group(b=DONE), "wait"),
+    "right after an election": (group(b=DONE, spares=(), leading_s=HEARD_S - 0.01), "wait"),
+    "another closes": (group(b=DONE, c=CLOSING, spares=()), "wait"),
+    "another is silent": (group(b=DONE, c=SILENT, spares=()), "wait"),
+    "another has not reported": (group(b=DONE, c={"reported": False}, spares=()), "wait"),
+    "four of five stay": (group("abcde", target=5, b=DONE, spares=()), "stop"),
+    "three of five stay": (group("abcde", target=5, b=DONE, c=SILENT, spares=()), "wait"),
+    "all close, but a replica has just arrived": (group(a=DONE, b=DONE, c=DONE, spares=()), "wait"),
+    "all close, and a majority is working": (nobody_stays(a=CLOSING, b=DONE, c=CLOSING), "stop"),
+    "all close, and a majority is done": (nobody_stays(a=CLOSING, b=DONE, c=DONE), "wind down"),
+    "all close, right after an election": (nobody_stays(a=DONE, b=DONE, c=DONE, leading_s=HEARD_S), "wait"),
+}
+
+
+@pytest.mark.parametrize(("state", "expected"), PERMISSIONS.values(), ids=PERMISSIONS)
+def test_permission_to_stop(state: PolicyInput, expected: str) -> None:
+    assert (followers_may_stop(state), is_winding_down(state)) == (expected == "stop", expected == "wind down")

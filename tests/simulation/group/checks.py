@@ -55,13 +55,12 @@ class Checks:
             is_member = machine.can_vote and machine.address in self.committed.names
             if is_member and [replica.meta.cluster_id] == self.groups[-1:]:
                 self.unsafe(f"{machine} set its data aside while it was a member")
-            self._world.counts["data set aside"] += replica.has_data
+            self._world.counts["data set aside"] += replica.directory.has_data
             become_spare(**changes)
 
         vars(replica)["become_spare"] = checked
-        replica.on_node.append(lambda node: self._watch_node(replica, node))
 
-    def _watch_node(self, replica: Replica, node: Node) -> None:
+    def watch_node(self, replica: Replica, node: Node) -> None:
         apply, members, log = node.server.apply, node.raft._members, node.raft._log
         on_members = log.on_members
         self._nodes.append(node)

@@ -12,7 +12,7 @@ from tests.simulation.group.world import World
 
 
 def _is_forming(world: World) -> bool:
-    return any(each.replica is not None and each.replica.founders for each in world.machines)
+    return any(each.replica is not None and each.replica.directory.founders for each in world.machines)
 
 
 def _has_formed(world: World) -> bool:

@@ -8,11 +8,11 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from tenure.cluster.config import NodeConfig
+from tenure.cluster.platform.ports import Env
 from tenure.cluster.platform.wakeup import sleep
-from tenure.cluster.replica.drain import DRAIN_TIMEOUT_S, NodeDrain
+from tenure.cluster.replica.drain import DRAIN_TIMEOUT_S
 from tenure.cluster.replica.processes import Processes
 from tenure.cluster.replica.replica import Replica
-from tenure.cluster.replica.tracker import start_replica
 from tenure.cluster.storage import meta
 from tenure.cluster.storage.meta import PersistentState
 from tests.simulation.virtual.disk import Crash, SimDisk, _Mount
@@ -91,7 +91,7 @@ class Machine:
 
     @property
     def is_closing(self) -> bool:
-        return self.replica is not None and self.replica.closing_since is not None
+        return self.replica is not None and self.replica.is_closing
 
     def start(self) -> None:
         """Start the replica, unless it is running."""
@@ -99,19 +99,22 @@ class Machine:
             self.world.note("start", self)
             self._booted = True
             env = self.host.env()
-            env.spawn(self._run(Replica(env, self.config, Processes(env.wall()))), "start")
+            env.spawn(self._run(env), "start")
 
-    async def _run(self, replica: Replica) -> None:
+    async def _run(self, env: Env) -> None:
         checks = self.world.checks
 
         def stopped() -> None:
             if self.replica is replica:
                 checks.unsafe(f"{self} stopped itself: {replica.failure!r}")
 
-        replica.on_failure = stopped
+        processes = Processes(env.wall())
+        replica: Replica = Replica(
+            env, self.config, processes, DRAIN_TIMEOUT_S, stopped, lambda node: checks.watch_node(replica, node)
+        )
         checks.watch(self, replica)
         try:
-            await start_replica(replica, self.config.open_storage(replica.env))
+            await replica.start()
         except Crash:
             return
         except Exception as error:
@@ -131,14 +134,13 @@ class Machine:
         if replica is None or self.is_closing:
             return
         self.world.note("close", self)
-        drain = NodeDrain(replica, DRAIN_TIMEOUT_S)
 
         async def closing() -> None:
-            drain.begin()
+            replica.begin_drain()
             await sleep(replica.env, work_s)
-            while not drain.finished():
+            while not replica.is_drained():
                 await sleep(replica.env, DRAIN_POLL_S)
-            drain.close()
+            replica.close()
             await sleep(replica.env, DRAIN_POLL_S / 10)
 
         task = replica.env.spawn(closing(), "close")

@@ -10,6 +10,8 @@ from math import inf
 from typing import Any
 from unittest import mock
 
+from tenure.cluster.replica.tracker import Tracker
+
 from tenure.cluster.group import forming, policy
 from tenure.cluster.group.policy import PolicyInput, VoterChange
 from tenure.cluster.raft.member_changes import MemberChanges
@@ -18,7 +20,6 @@ from tenure.cluster.recovery import recover
 from tenure.cluster.replica import drain, manager, survivor, tracker
 from tenure.cluster.replica.node import Node
 from tenure.cluster.replica.replica import Replica
-from tenure.cluster.replica.tracker import Tracker
 from tenure.cluster.server.server import Server
 from tests.simulation.group.run import play
 from tests.simulation.mutant import LIVENESS, SAFETY, Mutant, Patch, patched, replaced

@@ -147,7 +147,7 @@ class World(SimWorld):
             replica, saved = machine.replica, machine.saved
             lines.append(
                 f"{machine}: group={saved.cluster_id.hex()[:6]} joined={saved.joined} as={saved.address} "
-                f"{saved.standing}, {'down' if replica is None else replica._problem() or 'ready'}"
+                f"{saved.standing}, {'down' if replica is None else replica.problem() or 'ready'}"
             )
         return "\n".join(lines)
 
@@ -166,7 +166,7 @@ class World(SimWorld):
             all(machine.is_ready and [machine.saved.cluster_id] == self.checks.groups[-1:] for machine in self.machines)
             and self.is_whole()
             and not any(machine.saved.joined for machine in self.spares())
-            and not any(machine.replica is None or machine.replica._problem() for machine in self.machines)
+            and not any(machine.replica is None or machine.replica.problem() for machine in self.machines)
         )
 
     async def settle(self, within_s: float = SETTLE_S) -> None:

@@ -1,0 +1,146 @@
+"""Keeps sending a replica's offers to the Raft leader. A static group with a leader does not need this."""
+
+from __future__ import annotations
+
+from math import inf
+from typing import Final, Protocol
+
+from tenure.cluster.client.link.connector import Connector
+from tenure.cluster.client.link.direct import LINK_ERRORS, DirectLink
+from tenure.cluster.group.messages import GroupView, Offer
+from tenure.cluster.platform.ports import Env, Hello
+from tenure.cluster.platform.wakeup import Wakeup, sleep
+from tenure.cluster.protocol.codec import pack
+from tenure.cluster.protocol.codes import Op, Status
+from tenure.cluster.protocol.maps import from_map, to_map
+from tenure.cluster.replica.node import Node
+from tenure.cluster.replica.scout import RESPONSE_TIMEOUT_S
+from tenure.core.runtime import logs
+
+logger = logs.Logger(__name__)
+
+OFFER_S: Final = 0.5
+OFFER_SOON_S: Final = 0.05
+"""The pause between two offers of a closing replica, or of a member while the members are changing."""
+IDLE_S: Final = 5.0
+VIEW_EXPIRY_S: Final = 2.5
+"""How long the leader's last reply counts as current."""
+
+
+class Offerer(Protocol):
+    """What the contact needs from its replica."""
+
+    @property
+    def node(self) -> Node | None: ...
+    async def running(self) -> Node: ...
+    def needs_leader(self) -> bool: ...
+    async def find_leader(self) -> str: ...
+    def offer(self) -> Offer: ...
+    def follow(self, node: Node, view: GroupView) -> None: ...
+
+
+class LeaderContact:
+    """One replica's conversation with whichever node leads its group.
+
+    Attributes:
+        last_view: the leader's latest reply, however old.
+    """
+
+    def __init__(self, env: Env, connector: Connector, owner: Offerer) -> None:
+        self._env = env
+        self._connector = connector
+        self._owner = owner
+        self._offer_due = Wakeup(env)
+        self._suggested = ""
+        self._view_at = -inf
+        self.last_view: GroupView | None = None
+
+    @property
+    def view(self) -> GroupView | None:
+        """The leader's latest reply, unless it is out of date."""
+        return self.last_view if self._env.clock() - self._view_at < VIEW_EXPIRY_S else None
+
+    def offer_soon(self) -> None:
+        self._offer_due.wake()
+
+    def suggest(self, leader: str) -> None:
+        """Try this address next, unless the replica's own node knows the leader."""
+        if leader and self.view is None:
+            self._suggested = leader
+            self.offer_soon()
+
+    def switch_group(self, leader: str) -> None:
+        self.last_view = None
+        self.suggest(leader)
+
+    async def apply(self, leader: str, cluster_id: bytes) -> bool:
+        """Return whether the leader accepts this new replica. It then keeps the group running for it."""
+        link = await self._open(leader, await self._owner.running())
+        if link is None:
+            return False
+        try:
+            view = await self._send(link, self._owner.offer())
+        finally:
+            link.close()
+        return view is not None and view.status.cluster_id == cluster_id.hex()
+
+    async def run(self) -> None:
+        pause_s = OFFER_SOON_S
+        while True:
+            node = await self._owner.running()
+            if not self._owner.needs_leader():
+                await self._offer_due.sleep(IDLE_S)
+                continue
+            leader = node.leader() or self._suggested or await self._owner.find_leader()
+            began = self._env.clock()
+            if leader:
+                self._suggested = ""
+                await self._report_to(leader)
+            pause_s = OFFER_SOON_S if self._env.clock() - began > OFFER_S else min(1.5 * pause_s, OFFER_S)
+            # This pause cannot be cut short, so that nodes which redirect to each other cause no busy loop.
+            await sleep(self._env, pause_s)
+
+    async def _report_to(self, leader: str) -> None:
+        """Keep sending offers to a node for as long as it responds as the leader."""
+        owner = self._owner
+        first = await owner.running()
+        link = await self._open(leader, first)
+        if link is None:
+            return
+        link.on_news = self.offer_soon
+        try:
+            while (node := await owner.running()).address == first.address and owner.needs_leader():
+                offer = owner.offer()
+                view = await self._send(link, offer) if node.leader() in ("", leader) else None
+                if view is None:
+                    return
+                if owner.node is node:
+                    self.last_view = view
+                    self._view_at = self._env.clock()
+                    owner.follow(node, view)
+                is_involved = offer.done or (view.changing and offer.data_of)
+                await self._offer_due.sleep(OFFER_SOON_S if is_involved else OFFER_S)
+        finally:
+            link.close()
+            self._view_at = -inf
+            if owner.node is not None:
+                owner.node.server.redirect_to("")
+
+    async def _open(self, leader: str, node: Node) -> DirectLink | None:
+        hello = Hello("replica", node.address, self._env.entropy(16))
+        try:
+            return await DirectLink.open(self._env, self._connector, leader, hello)
+        except LINK_ERRORS as error:
+            logger.debug("replica.leader_lost reason=%s", error)
+            return None
+
+    async def _send(self, link: DirectLink, offer: Offer) -> GroupView | None:
+        """Return the leader's reply, or None if there is none."""
+        try:
+            status, *fields = await link.call(RESPONSE_TIMEOUT_S, Op.OFFER, pack(to_map(offer)))
+            if status == Status.OK:
+                return from_map(GroupView, fields[0])
+            self._suggested = fields[0] if status == Status.NOT_LEADER else ""
+        except (*LINK_ERRORS, ValueError) as error:
+            logger.debug("replica.leader_lost reason=%s", error)
+        return None

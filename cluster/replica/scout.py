@@ -1,0 +1,135 @@
+"""Finds the other replicas and asks them for their reports."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from typing import Final
+
+from tenure.cluster.client.link.connector import Connector
+from tenure.cluster.client.link.direct import ask_nodes
+from tenure.cluster.config import NodeConfig
+from tenure.cluster.group.forming import Survey
+from tenure.cluster.net.discovery import Discovery
+from tenure.cluster.net.tls import Credentials
+from tenure.cluster.platform.ports import Env
+from tenure.cluster.platform.wakeup import sleep
+from tenure.cluster.protocol.status import NodeStatus, Report
+from tenure.core.errors import CoordinationError, Unavailable
+from tenure.core.runtime import logs
+
+logger = logs.Logger(__name__)
+
+RESPONSE_TIMEOUT_S: Final = 1.5
+RESTART_S: Final = 0.2
+SAMPLE: Final = 3
+"""How many replicas one look asks, so that its cost does not grow with the group."""
+ASK_ALL_UP_TO: Final = 16
+"""A replica without a group asks growing samples first if discovery lists more addresses than this."""
+REMEMBERED_MAX: Final = 1024
+SECOND_GROUP_S: Final = 15.0
+"""A second group is reported until it has not been seen for this long."""
+
+
+class Scout:
+    """Surveys the other replicas. In each method, ``me`` is the replica that asks.
+
+    Attributes:
+        listed: the addresses from discovery, or the peers of a static group.
+    """
+
+    def __init__(self, env: Env, config: NodeConfig, connector: Connector, tls: Credentials | None) -> None:
+        self._env = env
+        self._connector = connector
+        self._discovery = None if config.discover is None else Discovery(config.discover, tls, config.listen.host)
+        self.listed = list(config.peers)
+        self._found: list[str] = []
+        self._callers: set[str] = set()
+        self._second_group = ""
+        self._second_group_until = 0.0
+
+    async def discover(self) -> None:
+        if self._discovery is not None:
+            await self._discovery.refresh(self._env)
+            self.listed = self._discovery.addresses
+
+    def note_caller(self, address: str) -> None:
+        """After a blue-green switch, discovery lists only the new replicas, so they must be found by the old ones."""
+        if len(self._callers) < REMEMBERED_MAX:
+            self._callers.add(address)
+
+    def _take_callers(self, me: str) -> list[str]:
+        callers = sorted(self._callers.difference(self.listed, [me]))
+        self._callers.clear()
+        return callers
+
+    def _lookup_error(self) -> CoordinationError | None:
+        if self._discovery is None or not self._discovery.problem:
+            return None
+        return Unavailable(self._discovery.problem, f"check that {self._discovery} gives the addresses of all replicas")
+
+    async def ask(self, me: str, addresses: Iterable[str], until_led: bytes | None = None) -> Survey:
+        """Wait for all answers, or only until one names a leader of the group ``until_led``."""
+        answers = await ask_nodes(
+            self._env, self._connector, "replica", me, addresses, RESPONSE_TIMEOUT_S,
+            lambda status: status.has_quorum and status.report.cluster_id == until_led,
+        )  # fmt: skip
+        statuses = {address: answer for address, answer in answers.items() if isinstance(answer, NodeStatus)}
+        by_term = sorted(statuses.values(), key=lambda status: status.term)
+        return Survey(
+            self.listed,
+            {address: status.report for address, status in statuses.items()},
+            {address: answer for address, answer in answers.items() if isinstance(answer, Exception)},
+            {status.report.cluster_id: status.leader for status in by_term if status.has_quorum and status.leader},
+            self._lookup_error(),
+            [status.second_group for status in by_term if status.second_group],
+        )
+
+    def _sample(self, addresses: list[str], count: int) -> list[str]:
+        return self._env.random.sample(addresses, min(count, len(addresses)))
+
+    async def search(self, me: str) -> Survey:
+        """Survey for a replica without a group: all that were ever found, unless a sample shows a group."""
+        count = SAMPLE
+        while len(self.listed) > max(count, ASK_ALL_UP_TO):
+            # When many replicas start together, few of them know the group yet.
+            survey = await self.ask(me, self._sample(self.listed, count))
+            if survey.led and not survey.second_groups:
+                return survey
+            count *= 2
+        known = [*self.listed, *self._found]
+        asked = [*known, *self._take_callers(me)]
+        survey = await self.ask(me, asked)
+        # A founder restarts its node when it commits to an attempt, which must not make the others start over.
+        may_be_restarting = not survey.led and any(address in survey.errors for address in self._found)
+        if may_be_restarting or any(address not in asked for address in survey.second_groups):
+            await sleep(self._env, RESTART_S)
+            survey = await self.ask(me, [*asked, *survey.second_groups])
+        reports = {address: each for address, each in survey.reports.items() if address in known or each.cluster_id}
+        self._found = list(dict.fromkeys([*reports, *self._found]))[:REMEMBERED_MAX]
+        return survey._replace(reports=reports)
+
+    async def look(self, me: str, more: Collection[str], *, has_leader: bool) -> Survey:
+        """Survey for a replica that has a group: a sample, and the addresses in ``more``."""
+        callers = self._take_callers(me)
+        addresses = [*self._sample([each for each in self.listed if each != me], SAMPLE), *more, self.second_group]
+        if not has_leader and self._discovery is not None:
+            addresses += callers
+        return await self.ask(me, [address for address in addresses if address not in ("", me)])
+
+    @property
+    def second_group(self) -> str:
+        """An address at which another group was recently seen, or an empty string."""
+        return self._second_group if self._env.clock() < self._second_group_until else ""
+
+    def note_second_group(self, me: Report, other: Report) -> None:
+        if not self.second_group:
+            logger.critical(
+                "group.second_group node=%s cluster_id=%s other=%s at=%s hint=both groups may grant the same "
+                "leases; stop the replicas of one, delete their data, and set cluster_id",
+                me.address, me.cluster_id.hex(), other.cluster_id.hex(), other.address,
+            )  # fmt: skip
+        self._second_group = other.address
+        self._second_group_until = self._env.clock() + SECOND_GROUP_S
+
+    def forget_second_group(self) -> None:
+        self._second_group_until = 0.0
