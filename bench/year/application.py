@@ -95,7 +95,7 @@ class Worker:
 
     def respond(self, path: str) -> tuple[str, str]:
         if path == "/ready":
-            return ("200 OK" if self.coordinator.ready(timeout=3) else "503 Service Unavailable"), ""
+            return ("200 OK" if self.coordinator.rollout_ready() else "503 Service Unavailable"), ""
         if path == "/cluster-id":
             return "200 OK", self.coordinator.status(timeout=1).cluster_id
         order = int(path.removeprefix("/orders/"))

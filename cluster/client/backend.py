@@ -93,9 +93,7 @@ class RaftBackend(Backend):
         env: an alternative to ``io``: the environment of an existing event loop that outlives this client.
         at_close: called on the event loop once the client has stopped sending requests.
         role: ``"client"``, or ``"admin"`` to allow administrative operations.
-
-    Attributes:
-        is_settled: in a process of a replica, returns whether the replica has taken its place in the group.
+        detects_death: let other processes on this machine free the leases of this one when it dies, and the reverse.
 
     Raises:
         UsageError: ``timeout`` or ``node_id`` is invalid.
@@ -114,17 +112,18 @@ class RaftBackend(Backend):
         env: Env | None = None,
         at_close: Callable[[], object] | None = None,
         role: str = "client",
-        shutdown: type[Shutdown] = Shutdown,
+        shutdown: Callable[..., Shutdown] = Shutdown,
+        detects_death: bool = False,
     ) -> None:
         timeout_s = arguments.timeout_s(timeout)
         if node_id is not None:
             arguments.node_id(node_id)
+        monitors_processes = detects_death and can_monitor()
         if env is None:
             io = io if io is not None else IoThread("tenure-io", RealEnv)
             env = io.env
         shown = node_id if node_id is not None else default_node_id()
         self.promises = replace(PROMISES, store=store)
-        self.is_settled: Callable[[], bool] | None = None
         self._env, self._connector, self._role = env, connector, role
         self._id = env.entropy(16)
         dispatcher = self.dispatcher = Dispatcher(env, connector, Hello(role, shown[:NODE_ID_MAX_BYTES], self._id))
@@ -137,21 +136,15 @@ class RaftBackend(Backend):
         dispatcher.held = held.leases
         dispatcher.subscribers = self._wakes.subscribers
         dispatcher.listeners = (self.sessions, held, self.registrations, self._group_info, self._wakes)
-        super().__init__(
-            dispatcher, held, timeout_s=timeout_s, node_id=shown, io=io, at_close=at_close, shutdown=shutdown
-        )
-
-    def enable_death_detection(self) -> None:
-        """Let other processes on this machine detect immediately when this process dies.
-
-        Call this before the first request. Detection starts once the cluster id is known.
-        """
-        if can_monitor():
+        if monitors_processes:
             # Create the marker that lets other processes detect this process's exit. Do so even if none is watching
             # yet, because child processes that are started in the meantime must inherit it.
             own_mark()
             self.witness.register(self._id)
-            self.dispatcher.listeners = (*self.dispatcher.listeners, self.witness)
+            dispatcher.listeners = (*dispatcher.listeners, self.witness)
+        super().__init__(
+            dispatcher, held, timeout_s=timeout_s, node_id=shown, io=io, at_close=at_close, shutdown=shutdown
+        )
 
     def request(self, operation: Operation[T], timeout_s: float) -> Call[T]:
         """Return a call that executes ``operation``."""
@@ -285,11 +278,7 @@ class RaftBackend(Backend):
     # Raft group administration.
 
     def ready(self, timeout_s: float) -> Call[bool]:
-        if self.is_settled is None:
-            return self.request(operations.READY, timeout_s)
-        if not self.is_settled():
-            return self.request(operations.NOT_READY, timeout_s)
-        return self.request(operations.LEADER_READY, min(timeout_s, operations.ELECTION_WAIT_S))
+        return self.request(operations.READY, timeout_s)
 
     def facts(self, timeout_s: float) -> Steps[BackendFacts]:
         if self.promises.store == "local":

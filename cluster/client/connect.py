@@ -53,8 +53,7 @@ class ContactRequest(OperationRequest):
 
 def open_client(connector: TcpConnector, **options: Any) -> RaftBackend:
     """Open a client for nodes that run in other processes. ``options`` are passed to ``RaftBackend``."""
-    client = RaftBackend(connector, **options)
-    client.enable_death_detection()
+    client = RaftBackend(connector, detects_death=True, **options)
     client.close_when_unreferenced()
     return client
 

@@ -121,12 +121,16 @@ def _records_used(reply: Reply) -> float:
     return records_share(status.records, status.record_bytes)
 
 
+def _grants_leases(reply: Reply) -> bool:
+    status = _status(reply)
+    return status.has_quorum and not status.grants_in_ms
+
+
 STATUS: Final = Operation("status", (int(Op.STATUS),), lambda reply: cluster_status(_status(reply)), anywhere=True)
-READY: Final = Operation("ready", STATUS.frame, lambda reply: _status(reply).has_quorum, anywhere=True)
-# A replica asks the leader, and waits out an election, so that it does not become unready because another one died.
+READY: Final = Operation("ready", STATUS.frame, _grants_leases, anywhere=True)
+# A replica asks the leader, because its own node may be a spare, or may not be running.
 LEADER_READY: Final = replace(READY, anywhere=False, request=_FalseWithoutReply)
 ELECTION_WAIT_S: Final = 3.0
-NOT_READY: Final = replace(READY, read=lambda reply: False, request=_FalseWithoutReply)
 RECORDS_USED: Final = Operation("records_used", STATUS.frame, _records_used)
 MEMBERS: Final = Operation("members", (int(Op.REPLICAS),), lambda reply: member_infos(_status(reply)))
 LEADER_STATUS: Final = Operation("status", MEMBERS.frame, _status)

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from tenure.cluster.net.secrets import Secrets
-from tenure.cluster.platform.ports import Env, Listener
+from tenure.cluster.platform.ports import Env, InUse, Listener
 from tenure.core.errors import UsageError
 from tenure.core.runtime import logs
 from tenure.core.runtime.address import Address
@@ -50,7 +50,8 @@ def _unusable(address: Address, error: OSError) -> UsageError:
     text, hint = _HINTS.get(error.errno or 0, (str(error), "choose another address with --listen"))
     if address.is_unix and error.errno == errno.EADDRINUSE:
         text = "the path is in use"
-    return UsageError(f"cannot listen on {address}: {text}", hint)
+    kind = InUse if error.errno == errno.EADDRINUSE else UsageError
+    return kind(f"cannot listen on {address}: {text}", hint)
 
 
 async def open_listener(

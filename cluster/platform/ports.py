@@ -14,11 +14,15 @@ from typing import Any, Literal, Protocol, TypeVar
 
 from tenure.cluster.protocol.limits import FORMAT_LEVEL
 from tenure.cluster.protocol.status import NodeStatus
-from tenure.core.errors import CoordinationError
+from tenure.core.errors import CoordinationError, UsageError
 from tenure.core.runtime.address import Address
 from tenure.core.runtime.env import Timers
 
 T = TypeVar("T")
+
+
+class InUse(UsageError):
+    """Another process has the address or the data directory."""
 
 
 class Listener(Protocol):

@@ -5,6 +5,7 @@
 - Every process holds a shared lock on ``lock.successors`` until it starts to close. Whoever tests that lock holds
   ``lock.probe`` meanwhile, so that two tests cannot mistake each other for successors.
 - The process that runs the node holds an exclusive lock on ``lock.node``.
+- A descendant of one of these processes is only a client. It reads the state, and holds no lock.
 
 The system releases the locks of a process that dies. An ephemeral replica has no data directory, and keeps these files
 in a temporary one.
@@ -13,6 +14,7 @@ in a temporary one.
 from __future__ import annotations
 
 import contextlib
+import enum
 import hashlib
 import json
 import os
@@ -23,6 +25,7 @@ from typing import Any, Final
 from tenure.cluster.config import NodeConfig
 from tenure.cluster.platform import machine
 from tenure.cluster.platform.files import LockedFile, create_directory, refuse_interrupted_recovery
+from tenure.cluster.platform.ports import InUse
 from tenure.cluster.replica.processes import Processes, ReplicaState
 from tenure.cluster.storage.storage import guarded
 from tenure.core.errors import AuthenticationError, CoordinationError, ProtocolError, Unavailable, UsageError
@@ -39,8 +42,17 @@ NODE: Final = "lock.node"
 NOTE_BYTES: Final = 8192
 _TEXT_MAX: Final = 600
 _ERRORS: Final = {
-    kind.__name__: kind for kind in (CoordinationError, UsageError, Unavailable, AuthenticationError, ProtocolError)
+    kind.__name__: kind
+    for kind in (CoordinationError, UsageError, InUse, Unavailable, AuthenticationError, ProtocolError)
 }
+
+
+class Role(enum.Enum):
+    """What a process is to its replica."""
+
+    WORKER = enum.auto()  # It runs the node, or can take it over.
+    NODE_PROCESS = enum.auto()  # It runs the node for a worker, which holds ``lock.node``.
+    CLIENT = enum.auto()  # It descends from a worker.
 
 
 def encode_error(error: CoordinationError) -> list[str]:
@@ -85,15 +97,12 @@ def _settings(config: NodeConfig) -> dict[str, str]:
 class ReplicaFiles(Processes):
     """This process's locks. ``state`` is as of the last call of ``refresh`` or ``publish``.
 
-    Args:
-        successor: whether this process can take over the node.
-
     Raises:
         UsageError: the directory cannot be used, or another process uses it with different settings.
         CoordinationError: the disk failed.
     """
 
-    def __init__(self, config: NodeConfig, now: float, *, successor: bool = True) -> None:
+    def __init__(self, config: NodeConfig, now: float, role: Role) -> None:
         super().__init__(now)
         self._directory = shared_directory(config)
         self._ephemeral = config.ephemeral
@@ -101,10 +110,17 @@ class ReplicaFiles(Processes):
         self._locks: dict[str, LockedFile] = {}
         self._note = b""
         self._had_successor = False
+        self._saw_rollout_ready = False
         try:
             with guarded(self._directory):
-                self._enter()
-                if successor:
+                if role is Role.CLIENT:
+                    # Fail now if the file is not readable, for example because this process has changed its user.
+                    with contextlib.suppress(FileNotFoundError):
+                        self._read_unlocked()
+                else:
+                    self._enter()
+                self._compare_settings()
+                if role is Role.WORKER:
                     self._locks[SUCCESSORS] = LockedFile(self._path(SUCCESSORS), shared=True)
         except BaseException:
             self.close()
@@ -125,6 +141,8 @@ class ReplicaFiles(Processes):
         else:
             self.publish()
             lock.share()
+
+    def _compare_settings(self) -> None:
         theirs = self.refresh() or self._settings
         if different := [name for name, digest in self._settings.items() if theirs.get(name) != digest]:
             where = "this address" if self._ephemeral else f"data directory {self._directory!r}"
@@ -135,10 +153,24 @@ class ReplicaFiles(Processes):
 
     # The shared state.
 
+    def _read_unlocked(self) -> bytes:
+        with open(self._path(REPLICA), "rb") as file:
+            return file.read(NOTE_BYTES)
+
+    def is_rollout_ready(self) -> bool:
+        """Read ``rollout_ready`` on any thread. It must be current, because each probe may reach another process."""
+        with contextlib.suppress(OSError, ValueError, KeyError):
+            if not self._saw_rollout_ready and (
+                self.state.rollout_ready or json.loads(self._read_unlocked())["rollout_ready"]
+            ):
+                self._saw_rollout_ready = True
+        return self._saw_rollout_ready
+
     def refresh(self) -> dict[str, str] | None:
         """Read the state that another process may have published, and return that process's settings if it changed."""
         try:
-            note = os.pread(self._locks[REPLICA].fileno(), NOTE_BYTES, 0)
+            lock = self._locks.get(REPLICA)
+            note = self._read_unlocked() if lock is None else os.pread(lock.fileno(), NOTE_BYTES, 0)
             if note == self._note:
                 return None
             fields = json.loads(note)
@@ -192,10 +224,6 @@ class ReplicaFiles(Processes):
             except BlockingIOError:
                 self._had_successor = True
         return self._had_successor
-
-    @property
-    def is_closing(self) -> bool:
-        return SUCCESSORS not in self._locks
 
     def restore(self) -> None:
         """Lock the files again if they were deleted, as the cleaners of temporary directories do."""

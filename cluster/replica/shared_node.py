@@ -9,27 +9,33 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import enum
+from functools import partial
 from typing import Any, Final
 
+from tenure.cluster.client import operations
 from tenure.cluster.client.backend import RaftBackend
 from tenure.cluster.client.link.connector import TcpConnector
 from tenure.cluster.config import ANY_HOSTS, NodeConfig
 from tenure.cluster.net.discovery import Discovery
 from tenure.cluster.net.tls import Credentials
+from tenure.cluster.platform.ancestors import joined_ancestor, marking_children
 from tenure.cluster.platform.env import RealEnv
-from tenure.cluster.platform.ports import Connection, Env, Hello, Welcome
+from tenure.cluster.platform.ports import Connection, Env, Hello, InUse, Welcome
 from tenure.cluster.platform.wakeup import Wakeup
 from tenure.cluster.replica.delay import DelayMeter
 from tenure.cluster.replica.node import Node
 from tenure.cluster.replica.node_process import ChildRunner
 from tenure.cluster.replica.replica import Replica
-from tenure.cluster.replica.replica_files import NODE, SUCCESSORS, ReplicaFiles
+from tenure.cluster.replica.replica_files import NODE, SUCCESSORS, ReplicaFiles, Role, shared_directory
 from tenure.core.errors import CoordinationError, Unavailable
 from tenure.core.runtime import logs
 from tenure.core.runtime.address import Address
+from tenure.core.runtime.call_loop import Call
 from tenure.core.runtime.env import process_id
 from tenure.core.runtime.io_thread import IoService, IoThread
 from tenure.core.runtime.processes import can_monitor
+from tenure.core.runtime.shutdown import Shutdown
 from tenure.core.runtime.waiters import report_blocked_loop
 
 logger = logs.Logger(__name__)
@@ -48,44 +54,57 @@ FAILURE_BACKOFF_S: Final = 2.0
 FAILURE_BACKOFF_MAX_S: Final = 30.0
 
 
+class Phase(enum.Enum):
+    """How far this process is in its life. In every phase but the first, it runs the node if it gets the lock."""
+
+    CLIENT = enum.auto()  # It descends from a process of the replica, and stays in this phase.
+    SERVING = enum.auto()  # It counts as a successor.
+    CLOSING = enum.auto()  # The application is finishing its work.
+    DRAINING = enum.auto()  # That work is done, and only the node may still be needed.
+
+
 class SharedNode:
     """Runs the replica's node while this process holds the lock. Use it on the I/O thread's event loop.
 
     It implements ``shutdown.Drain``.
 
     Attributes:
+        client: this process's client. Closing it closes this object.
         runner: runs the node, while this process holds the lock.
     """
 
-    def __init__(self, env: Env, config: NodeConfig, drain_s: float) -> None:
-        self._env = env
+    def __init__(self, io: IoThread[RealEnv], config: NodeConfig, node_id: str | None, drain_s: float) -> None:
+        env = self._env = io.env
         self._config = config
         self.timeout_s = drain_s
-        self.files = ReplicaFiles(config, env.wall())
         self.runner: Replica | ChildRunner | None = None
-        self._client: RaftBackend | None = None
         self._failure: CoordinationError | None = None
-        self._blocked_since: float | None = None
         self._backoff_s = FAILURE_BACKOFF_S
-        self._finished_at: float | None = None
+        self._drain_until = float("inf")
         self._wakeup = Wakeup(env)
         self._settled: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        directory = shared_directory(config)
+        ancestor = joined_ancestor(directory)
+        self._phase = Phase.SERVING if ancestor is None else Phase.CLIENT
+        with contextlib.ExitStack() as opened:
+            self.files = ReplicaFiles(config, env.wall(), Role.WORKER if ancestor is None else Role.CLIENT)
+            opened.callback(self.files.close)
+            if ancestor is None:
+                opened.enter_context(marking_children(directory))
+            else:
+                logger.info("shared_node.client_only node=%s ancestor=%d", config.address, ancestor)
+            self.client = ReplicaBackend(self, config, node_id, io)
+            self._opened = opened.pop_all()
         self._running = env.spawn(self._run(), "tenure-shared-node")
 
-    async def settle(self) -> None:
-        """Wait until this process or another one runs the node. Raises the error if starting it here fails."""
-        await asyncio.shield(self._settled)
-
-    async def serve(self, client: RaftBackend, ready_timeout_s: float) -> None:
-        """Attach the process's client, and wait until the replica is ready unless the timeout is 0.
+    async def wait_started(self, ready_timeout_s: float) -> None:
+        """Wait until some process runs the node, and then until the replica is ready unless the timeout is 0.
 
         Raises:
             Unavailable, AuthenticationError, ProtocolError: the replica was not ready in time.
-            CoordinationError: the node runs in this process and had to stop.
+            CoordinationError: the node could not start in this process, or had to stop.
         """
-        self._client = client
-        if self.runner is not None and self.runner.node is not None:
-            self._node_started(self.runner.node)
+        await asyncio.shield(self._settled)
         until = self._env.clock() + ready_timeout_s
         while ready_timeout_s and not self.files.state.ready:
             if self._failure is not None:
@@ -99,16 +118,15 @@ class SharedNode:
 
     def _node_started(self, node: Node) -> None:
         """Let other processes on this machine report the node's crash."""
-        if self._client is not None:
-            self._client.witness.register(node.net.boot_key)
+        self.client.witness.register(node.net.boot_key)
 
     def _refresh(self) -> None:
         self.files.restore()
         self.files.refresh()
-        client, cluster_id = self._client, self.files.state.cluster_id
-        if client is not None and cluster_id and not client.dispatcher.link.cluster_id and can_monitor():
+        cluster_id = self.files.state.cluster_id
+        if cluster_id and not self.client.dispatcher.link.cluster_id and can_monitor():
             # The client may never connect, and so never learn the id by itself.
-            client.witness.linked(cluster_id)
+            self.client.witness.linked(cluster_id)
 
     # Running the node.
 
@@ -138,31 +156,40 @@ class SharedNode:
 
     async def _try_to_run_node(self) -> float:
         """Run the node if this process gets the lock. Returns the seconds to wait before the next attempt."""
-        if not self.files.take_node():
-            self._blocked_since = self._failure = None
+        runner = await self._start_node()
+        if runner is None:
+            self._failure = None
             self._settle()
             return LOCK_RETRY_S
-        if self.files.state.drained and self._finished_at is not None:
-            return LOCK_RETRY_S
-        # An ephemeral node starts without data, so it must catch up again.
-        self.files.publish(drained=False, ready=self.files.state.ready and not self._config.ephemeral)
-        runner = self._new_runner()
-        try:
-            await runner.start()
-        except CoordinationError as error:
-            now = self._env.clock()
-            self._blocked_since = self._blocked_since or now
-            if "in use" in error.detail and now - self._blocked_since < START_TIMEOUT_S:
-                return RETRY_S
-            self._blocked_since = None
-            self._publish(problem=error)
-            raise
-        self._blocked_since, started = None, self._env.clock()
+        started = self._env.clock()
         await self._supervise(runner)
         # The node failed, so back off to let another process take over. Reset the backoff if it ran for a long time.
         if self._env.clock() - started > FAILURE_BACKOFF_MAX_S:
             self._backoff_s = FAILURE_BACKOFF_S
         return self._back_off()
+
+    async def _start_node(self) -> Replica | ChildRunner | None:
+        """Start the node, or return None if that is not up to this process."""
+        until = self._env.clock() + START_TIMEOUT_S
+        while self._phase is not Phase.CLIENT and self.files.take_node():
+            if self._phase is Phase.DRAINING and self.files.state.drained:
+                break
+            # An ephemeral node starts without data, so it must catch up again.
+            self.files.publish(drained=False, ready=self.files.state.ready and not self._config.ephemeral)
+            runner = self._new_runner()
+            is_last_attempt = self._env.clock() >= until
+            try:
+                await runner.start()
+            except CoordinationError as error:
+                if is_last_attempt or not isinstance(error, InUse):
+                    self._publish(problem=error)
+                    raise
+            else:
+                return runner
+            self.files.release(NODE)
+            await asyncio.sleep(RETRY_S)
+            self._refresh()
+        return None
 
     def _new_runner(self) -> Replica | ChildRunner:
         if self._config.node_process:
@@ -170,10 +197,12 @@ class SharedNode:
         return Replica(self._env, self._config, self.files, self.timeout_s, self._wakeup.wake, self._node_started)
 
     async def _supervise(self, runner: Replica | ChildRunner) -> None:
-        self.runner, self._failure, delay = runner, None, DelayMeter(self._env)
+        self.runner = runner
+        self._failure = None
+        delay = DelayMeter(self._env)
         logger.info("shared_node.started node=%s pid=%d", self._config.address, process_id())
         self._settle()
-        if self.files.is_closing:
+        if self._phase is not Phase.SERVING:
             runner.begin_drain()
         try:
             while runner.failure is None:
@@ -196,7 +225,8 @@ class SharedNode:
         self.files.publish(**changes)
 
     def _back_off(self) -> float:
-        pause_s, self._backoff_s = self._backoff_s, min(2 * self._backoff_s, FAILURE_BACKOFF_MAX_S)
+        pause_s = self._backoff_s
+        self._backoff_s = min(2 * pause_s, FAILURE_BACKOFF_MAX_S)
         return pause_s
 
     def _settle(self) -> None:
@@ -206,21 +236,27 @@ class SharedNode:
     # Closing.
 
     def begin(self) -> None:
-        self.files.release(SUCCESSORS)
+        if self._phase is Phase.SERVING:
+            self._phase = Phase.CLOSING
+            self.files.release(SUCCESSORS)
         if self.runner is not None:
             self.runner.begin_drain()
 
     def is_needed_at_exit(self) -> bool:
-        return self._config.discover is not None
+        return self._config.discover is not None and self._phase is not Phase.CLIENT
 
     def finished(self) -> bool:
+        if self._phase is Phase.CLIENT:
+            return True
         self.begin()
         now = self._env.clock()
-        self._finished_at = now if self._finished_at is None else self._finished_at
+        if self._phase is Phase.CLOSING:
+            self._phase = Phase.DRAINING
+            self._drain_until = now + self.timeout_s
         if self.runner is not None and self.runner.is_drained():
             self._publish(drained=not self.files.has_successor())
             return True
-        if now - self._finished_at >= self.timeout_s + (CHILD_SLACK_S if self.runner is not None else 0.0):
+        if now >= self._drain_until + (CHILD_SLACK_S if self.runner is not None else 0.0):
             return True
         # The node's process may have left just before this one began to close. Then this one must do the drain.
         return self.runner is None and bool(self._failure or self.files.state.drained or self.files.has_successor())
@@ -240,7 +276,7 @@ class SharedNode:
             if self.runner is not None:
                 await self.runner.wait_closed()
         finally:
-            self.files.close()
+            self._opened.close()
 
 
 class SharedConnector(TcpConnector):
@@ -261,7 +297,9 @@ class SharedConnector(TcpConnector):
     async def open(
         self, env: Env, address: str, hello: Hello, server_name: str | None = None
     ) -> tuple[Connection, Welcome]:
-        config, state, runner = self._config, self._shared.files.state, self._shared.runner
+        config = self._config
+        state = self._shared.files.state
+        runner = self._shared.runner
         if not config.accepts(state.cluster_id, state.predecessors):
             raise ConnectionRefusedError(f"not used, because this replica has the cluster id {state.cluster_id.hex()}")
         if address in (config.address, state.address):
@@ -285,29 +323,39 @@ class SharedConnector(TcpConnector):
         return connection, welcome
 
 
+class ReplicaBackend(RaftBackend):
+    """The client in a process of a replica."""
+
+    def __init__(self, shared: SharedNode, config: NodeConfig, node_id: str | None, io: IoThread[RealEnv]) -> None:
+        super().__init__(
+            SharedConnector(shared, config),
+            node_id=node_id,
+            io=io,
+            at_close=shared.close,
+            shutdown=partial(Shutdown, drain=shared),
+            detects_death=True,
+        )
+        self.rollout_ready = shared.files.is_rollout_ready
+
+    def ready(self, timeout_s: float) -> Call[bool]:
+        return self.request(operations.LEADER_READY, min(timeout_s, operations.ELECTION_WAIT_S))
+
+
 def open_shared(config: NodeConfig, node_id: str | None, drain_s: float, ready_timeout_s: float) -> RaftBackend:
     """Join this process to its replica, and return its client. See ``tenure.join``."""
     report_blocked_loop()
     io = IoThread("tenure-node", RealEnv)
 
     async def create_shared_node() -> SharedNode:
-        return SharedNode(io.env, config, drain_s)
+        return SharedNode(io, config, node_id, drain_s)
 
-    try:
+    with contextlib.ExitStack() as undo:
+        undo.callback(io.stop)
         shared = io.run(IoService(io, create_shared_node, _stop_shared_node).begin())
-        io.run(shared.settle())
-        client = RaftBackend(SharedConnector(shared, config), node_id=node_id, io=io, at_close=shared.close)
-        client.shutdown.drain = shared
-        client.is_settled = lambda: shared.files.state.ready
-        client.enable_death_detection()
-        with contextlib.ExitStack() as undo:
-            undo.callback(client.close, 0.0)
-            io.run(shared.serve(client, ready_timeout_s))
-            undo.pop_all()
-        return client
-    except BaseException:
-        io.stop()
-        raise
+        undo.callback(shared.client.close, 0.0)
+        io.run(shared.wait_started(ready_timeout_s))
+        undo.pop_all()
+    return shared.client
 
 
 async def _stop_shared_node(shared: SharedNode) -> None:

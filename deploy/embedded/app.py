@@ -27,17 +27,10 @@ def refresh_prices(due):
     print("refreshed under token", tenure.assert_leader().token, flush=True)
 
 
-def is_ready():
-    try:
-        return coordinator.ready(timeout=3)
-    except tenure.CoordinationError:
-        return False
-
-
 class Handler(BaseHTTPRequestHandler):
     def do_GET(self):
-        # Only /ready depends on the Raft group. Restarting a replica would not bring a lost quorum back.
-        self.send_response(503 if self.path == "/ready" and not is_ready() else 200)
+        # /ready paces a rollout. Once it has succeeded, it keeps succeeding, even if the Raft group is down.
+        self.send_response(503 if self.path == "/ready" and not coordinator.rollout_ready() else 200)
         self.end_headers()
 
     def log_request(self, *args):

@@ -9,15 +9,6 @@ services:
     restart: unless-stopped
     # This covers the slowest run plus the drain_timeout in app.py.
     stop_grace_period: 90s
-    # Advertise the container's name, such as example-shop-1, which Docker's DNS server returns for its address.
-    # The name lasts as long as the volume, whereas the IP address and the host name change when it is recreated.
-    entrypoint:
-      - sh
-      - -ec
-      - |
-        set -- $$(getent --service dns hosts $$(hostname -i))
-        name=$${2:?DNS has no name for this container}
-        TENURE_ADVERTISE=$${name%%.*}:7101 exec python /app/app.py
     environment:
       # The service's name resolves to the addresses of all replicas.
       TENURE_DISCOVER: shop:7101

@@ -56,7 +56,8 @@ def join(
     only by command.
 
     All processes that use the same data directory and settings are one replica, such as the workers of a prefork
-    server. One of them runs the node, and another takes over when it exits. A forked child joins on first use.
+    server. One of them runs the node, and another takes over when it exits. A child that a process forks or
+    spawns after it has joined is only a client.
 
     Use this only in long-running processes. Short-lived programs should use ``connect``.
 
@@ -95,7 +96,7 @@ def join(
             s), ``"default"`` (0.3 to 0.6 s) or ``"region"`` (1 to 2 s).
         metrics: the address on which to serve Prometheus metrics.
         metrics_names: the lease names whose holders are included in the metrics.
-        ready_timeout: seconds to wait until the replica is ready (see ``Coordinator.ready``), from 0 to 1 day. The
+        ready_timeout: seconds to wait until the replica has taken its place in the group, from 0 to 1 day. The
             default is 0 with ``discover``, and otherwise 30. With 0, your program can start before the other members.
             Until they are running, operations raise ``Unavailable``, and latches and schedules wait.
         drain_timeout: seconds, from 0 to 1 day. ``close`` keeps the node running for up to this long, to hand its vote

@@ -14,6 +14,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Coroutine, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +23,7 @@ import pytest
 import tenure
 import tenure.types
 from tenure.cluster.config import NodeConfig
+from tenure.cluster.platform import ancestors
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.files import LockedFile
 from tenure.cluster.replica import replica_files, shared_node
@@ -68,6 +70,8 @@ class Site:
         process = subprocess.Popen(
             [sys.executable, "-m", "tests.cluster.program_shared_node", *arguments],
             cwd=ROOT,
+            # The process stands for a sibling of the test process, and not for its child.
+            env={**os.environ, ancestors.VARIABLE: ""},
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
@@ -231,7 +235,7 @@ def test_forked_child_does_not_block_the_takeover(site: Site) -> None:
         parent.kill()
         parent.wait()
         assert coordinator.acquire("job", timeout=BACK_WITHIN_S) is not None
-        assert site.node() in (os.getpid(), int(site.printed["child"]))
+        assert site.node() == os.getpid()
 
 
 @pytest.mark.shows("H1")
@@ -297,6 +301,34 @@ def test_takeover_forms_no_new_group_from_an_ephemeral_node(site: Site) -> None:
     second.close(limit=0)
     with tenure.join(site.listen, single=True, ephemeral=True) as again:
         assert again.state("job").leader is None
+
+
+def test_rollout_ready_stays_true_in_every_process_while_nothing_is_granted(site: Site) -> None:
+    join = partial(tenure.join, site.listen, single=True, ephemeral=True)
+    with join() as first, join() as second:
+        first.close(limit=0)
+        eventually(lambda: not second.status(timeout=BACK_WITHIN_S).has_quorum, BACK_WITHIN_S, "the takeover")
+        with join(ready_timeout=0) as recycled:
+            assert not recycled.ready(timeout=0.1)
+            assert all(each.rollout_ready() for each in (first, second, recycled))
+
+
+@pytest.mark.quick
+def test_rollout_ready_is_always_true_without_a_node(site: Site) -> None:
+    with tenure.connect(site.listen, wait=False) as unreachable, tenure.connect(site.listen, wait=False) as unused:
+        assert asyncio.run(unreachable.aio.rollout_ready())
+    assert unreachable.rollout_ready()
+    assert unused.rollout_ready()
+
+
+def test_process_that_has_closed_no_longer_makes_its_children_clients(site: Site) -> None:
+    before = os.environ.get(ancestors.VARIABLE, "")
+    with site.joined():
+        site_marked = os.environ[ancestors.VARIABLE]
+        with site.joined():
+            pass
+        assert os.environ[ancestors.VARIABLE] == site_marked != before
+    assert os.environ[ancestors.VARIABLE] == before
 
 
 @pytest.mark.parametrize(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import re
 import signal
+import socket
 import urllib.error
 from pathlib import Path
 
@@ -62,25 +63,29 @@ def test_example_application_forms_hands_over_its_vote_and_is_recovered(tmp_path
                 f"PORT={http[number]} exec python {ROOT}/deploy/embedded/app.py"
             )
 
-        replicas = [start(0, addresses[:3])]
-        eventually(lambda: probe(http[0], live) == 200, 30, "a replica without a group is alive")
-        assert probe(http[0], ready) == 503
+        # An address that does not respond may hide a group.
+        with socket.create_server(("127.0.0.1", ports[1])):
+            replicas = [start(0, addresses[:3])]
+            eventually(lambda: probe(http[0], live) == 200, 30, "a replica without a group is alive")
+            assert probe(http[0], ready) == 503
         replicas += [start(1, addresses[:3]), start(2, addresses[:3]), start(3, addresses)]
         eventually(lambda: all(probe(port, ready) == 200 for port in http), 60, "all replicas are ready")
         eventually(lambda: any(map(tokens, replicas)), 30, "the schedule runs")
 
-        replicas[1].end(signal.SIGTERM)
-        assert replicas[1].process.returncode == 0
         with tenure.connect(addresses[0], secret=SECRET, timeout=30) as client:
+            eventually(lambda: len(client.members.list()) == 4, 30, "the spare has found the group")
+            replicas[1].end(signal.SIGTERM)
+            assert replicas[1].process.returncode == 0
             voters = {member.node_id for member in client.members.list() if member.voter}
         assert voters == set(addresses) - {addresses[1]}
 
         for replica in replicas[2:]:
             replica.end(signal.SIGKILL)
-        eventually(lambda: probe(http[0], ready) == 503, 30, "the survivor is not ready without a quorum")
-        assert probe(http[0], live) == 200
-        reader.run(typed("docs/embedded.md", "tenure recover").replace("shop:", "127.0.0.1:"))
-        eventually(lambda: probe(http[0], ready) == 200, 30, "the survivor is ready again")
+        with tenure.connect(addresses[0], secret=SECRET, timeout=30) as client:
+            eventually(lambda: not client.ready(), 30, "the survivor has no quorum")
+            assert probe(http[0], ready) == probe(http[0], live) == 200
+            reader.run(typed("docs/embedded.md", "tenure recover").replace("shop:", "127.0.0.1:"))
+            eventually(lambda: client.status().has_quorum, 30, "the survivor leads again")
 
 
 def test_join_example_names_a_missing_replica_and_stops_on_sigterm(tmp_path: Path) -> None:

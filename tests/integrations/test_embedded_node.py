@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
@@ -81,10 +82,12 @@ def test_servers_form_a_group_and_hand_over_their_votes_on_sigterm(project: Path
             django: f"TENURE_LISTEN={django} gunicorn wsgi --workers 2 --preload -b {web_port}",
             flask: f"gunicorn web:app -b {flask_port}",
         }
-        running = {api: servers.start(lines[api])}
-        eventually(lambda: readyz() == 503, WITHIN_S, "the first replica serves, but is not ready")
+        # An address that does not respond may hide a group.
+        with socket.create_server((HOST, int(django.partition(":")[2]))):
+            running = {api: servers.start(lines[api])}
+            eventually(lambda: readyz() == 503, WITHIN_S, "the first replica serves, but is not ready")
         running |= {address: servers.start(lines[address]) for address in (django, flask)}
-        eventually(lambda: readyz() == 200, WITHIN_S, "the group has formed")
+        eventually(lambda: readyz() == 200 and len(replicas(voter=True)) == 3, WITHIN_S, "the group has formed")
         servers.start(f"TENURE_LISTEN={worker} python manage.py tenure work")
         spare = worker
         for address in (django, flask, api):

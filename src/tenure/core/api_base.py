@@ -36,6 +36,7 @@ class Backends:
         self._node_id = node_id
         self._closed = False
         self.clock = boot_clock if first is None else first.loop.clock
+        self._first_rollout_ready = None if first is None else first.rollout_ready
         # A bound method would create a reference cycle, which would keep an unreferenced coordinator open until the
         # garbage collector runs.
         self._per_process = PerProcess(functools.partial(Backends._open, weakref.proxy(self)))
@@ -57,6 +58,14 @@ class Backends:
     def closed(self) -> bool:
         backend = self._per_process.peek()
         return self._closed if backend is None else backend.loop.closing
+
+    def rollout_ready(self) -> bool:
+        try:
+            ask = self.get().rollout_ready
+        except Exception:
+            # This process has no backend, but it may have been forked from one with a node.
+            ask = self._first_rollout_ready
+        return ask is None or ask()
 
     def check_open(self, about: str) -> None:
         """Raise UsageError if the coordinator is closed or cannot be used in this process."""

@@ -201,6 +201,8 @@ class Backend(ABC):
         outbox: the transactional outbox, or None if the backend does not have one.
         close_jobs: set by the job engine. ``close_jobs(backend, limit_s, blocking)`` closes the backend's jobs, waits
             for their runs, and returns the seconds that this took. If ``blocking`` is true, it never suspends.
+        rollout_ready: implements ``Coordinator.rollout_ready`` for an embedded node, and is None without one. It works
+            on any thread, and also after closing or a fork.
 
     Args:
         io: the backend's own I/O thread, if it has one. The thread stops when the backend does.
@@ -213,6 +215,7 @@ class Backend(ABC):
     limits_records = False
     outbox: Outbox | None = None
     close_jobs: Callable[[Backend, float, bool], Awaitable[float]] | None = None
+    rollout_ready: Callable[[], bool] | None = None
 
     def __init__(
         self,
@@ -223,7 +226,7 @@ class Backend(ABC):
         node_id: str,
         io: IoThread[Any] | None,
         at_close: Callable[[], object] | None = None,
-        shutdown: type[Shutdown] = Shutdown,
+        shutdown: Callable[..., Shutdown] = Shutdown,
     ) -> None:
         self.loop = loop
         self.held = held

@@ -199,14 +199,22 @@ class BaseCoordinator(CandidateApi):
     def ready(self, *, timeout: arguments.Seconds | None = None) -> bool:
         """Return whether the backend can currently grant leases, according to the server this client is connected to.
 
-        This is meant for readiness probes. After ``join``, it also stays False until the replica has taken its place:
-        it votes if it is a member, and no replacement of a voter is pending. That paces a rollout. From then on, it
-        waits up to 3 seconds for a Raft leader, so that an election does not make the replica unready.
+        It is False during the wait after a recovery. After ``join``, it waits up to 3 seconds for a Raft leader, and
+        then returns False. For the readiness probe of a replica, use ``rollout_ready``.
 
         Raises the same errors as ``state``.
         """
         backend, timeout_s = self._open("ready", timeout)
         return self._run(backend.ready(timeout_s))
+
+    def rollout_ready(self) -> bool:
+        """Return whether the platform may stop the next replica. Use this for the readiness probe after ``join``.
+
+        It becomes True when this replica has taken its place in the Raft group, or has found that there is no group to
+        protect. It then stays True, so an outage of the group takes no web traffic away. Without an embedded node, it
+        is always True. It sends no request, and never raises.
+        """
+        return self._backends.rollout_ready()
 
     def status(self, *, timeout: arguments.Seconds | None = None) -> ClusterStatus:
         """Return the connected node's view of the Raft group, even if it has no leader. Errors are as in ``state``."""
@@ -377,6 +385,10 @@ class AsyncBaseCoordinator(AsyncCandidateApi):
     def records(self) -> AsyncRecords:
         """See ``Coordinator.records``."""
         return AsyncRecords(self._backends)
+
+    async def rollout_ready(self) -> bool:
+        """See ``Coordinator.rollout_ready``."""
+        return self._backends.rollout_ready()
 
     async def acquire(
         self,

@@ -291,7 +291,7 @@ class Presence:
             self._next_tidy = clock() + (reports.HEARTBEAT_S if more else TIDY_EVERY_S)
         if self._epoch != backend.epoch_changes() or clock() - self._written_at > reports.SILENT_S:
             self._epoch, self._granting = backend.epoch_changes(), 0.0
-        if not self._granting and self._is_active() and (yield from reports.grants_leases(backend)):
+        if not self._granting and self._is_active() and (yield backend.ready(backend.timeout_s)):
             self._granting = clock()
         yield from self._write_report(backend, backend.timeout_s)
         self._written_at = clock()

@@ -351,13 +351,6 @@ def list_reports(backend: Backend, timeout_s: float) -> Steps[list[ElectionRepor
             return reports
 
 
-def grants_leases(backend: Backend) -> Steps[bool]:
-    if backend.promises.raft_group:
-        status = yield backend.status(backend.timeout_s)
-        return bool(status.has_quorum and not status.grants_in)
-    return bool((yield backend.ready(backend.timeout_s)))
-
-
 def backend_time(backend: Backend, timeout_s: float) -> Steps[float]:
     """Return the time on the backend's clock, if it has one. Call this after a request has succeeded."""
     if backend.limits_records and backend.known_losses() is None:

@@ -42,7 +42,7 @@ def _examine(
     elections, now = yield from election_steps(backend, timeout_s, lambda each: with_electors or each.kind != "elector")
     found = election_problems(elections, now)
     # A grace period follows an outage, during which no process could give a sign of life.
-    if any(each.kind == "dead" for each in found) and not (yield from reports.grants_leases(backend)):
+    if any(each.kind == "dead" for each in found) and not (yield backend.ready(backend.timeout_s)):
         found = [each for each in found if each.kind != "dead"]
     return elections, found
 

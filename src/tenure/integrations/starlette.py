@@ -28,7 +28,6 @@ if TYPE_CHECKING:
 __all__ = ["Tenure"]
 
 LOOKUP_TIMEOUT_S: Final = 1.0
-# Long enough for a Raft election.
 READY_TIMEOUT_S: Final = 3.0
 
 
@@ -178,12 +177,16 @@ class Tenure(Application):
         return JSONResponse({"leads": [name for name, leader in self._leaders.items() if leader.lease is not None]})
 
     async def readyz(self, request: HTTPConnection) -> Response:
-        """A readiness endpoint that responds with 200 if the backend is available, and with 503 otherwise.
+        """A readiness endpoint that responds with 200 or 503.
 
-        It follows ``Coordinator.ready``, so with an embedded node it paces a rollout. Otherwise, do not use it as the
-        readiness probe of an application that can serve requests without a leader.
+        With an embedded node, it reports ``Coordinator.rollout_ready``. Otherwise it reports ``Coordinator.ready``, so
+        do not use it as the readiness probe of an application that can serve requests without the backend.
         """
         self._check_running()
+        if self.coordinator._backend.rollout_ready is not None:
+            if self.coordinator.rollout_ready():
+                return JSONResponse({"ready": True})
+            return JSONResponse({"ready": False, "reason": "this replica is still joining its Raft group"}, 503)
         try:
             ready = await self.coordinator.aio.ready(timeout=READY_TIMEOUT_S)
         except CoordinationError as error:

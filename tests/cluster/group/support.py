@@ -52,7 +52,13 @@ class Fleet:
         return addresses
 
     def await_ready(self, *addresses: str) -> None:
-        eventually(lambda: all(self.running[each].ready(timeout=WITHIN_S) for each in addresses), WITHIN_S, "ready")
+        """Wait until these replicas have taken their places in a group that has a leader."""
+
+        def is_ready(coordinator: Any) -> bool:
+            has_place = coordinator._backend.shutdown.drain.files.state.ready
+            return bool(has_place and (coordinator.ready() or coordinator.status(timeout=WITHIN_S).has_quorum))
+
+        eventually(lambda: all(is_ready(self.running[each]) for each in addresses), WITHIN_S, "ready")
 
     def close(self, *addresses: str) -> None:
         """Close replicas together, in an orderly way."""

@@ -191,6 +191,7 @@ def test_grace_period_after_restore_is_not_reported_as_contention() -> None:
     coordinator, _ = restored(lease_time=600)
     with coordinator:
         assert 0 < coordinator.status().grants_in <= 600
+        assert not coordinator.ready()
         for wait_time in (0.0, 0.1):
             with pytest.raises(Unavailable, match="no leases are granted yet"):
                 coordinator.acquire("job", wait_time=wait_time)
@@ -203,6 +204,7 @@ def test_waiting_client_is_served_after_the_grace_period() -> None:
         lease = coordinator.acquire("job", wait_time=30.0)
         assert lease is not None
         assert coordinator.status().grants_in == 0
+        assert coordinator.ready()
         assert lease.release()
 
 

@@ -44,19 +44,22 @@ class Shutdown(ExitHook):
     Args:
         io: the backend's own I/O thread, if it has one. The thread stops when the backend does.
         at_close: called on the I/O thread after the last request has been sent.
-
-    Attributes:
         drain: an optional final wait before stopping. Closing with a limit of 0 skips it.
     """
 
     def __init__(
-        self, loop: CallLoop, held: HeldLeases, io: IoThread[Any] | None, at_close: Callable[[], object] | None
+        self,
+        loop: CallLoop,
+        held: HeldLeases,
+        io: IoThread[Any] | None,
+        at_close: Callable[[], object] | None,
+        drain: Drain | None = None,
     ) -> None:
         self._loop = loop
         self._held = held
         self._io = io
         self._at_close = at_close
-        self.drain: Drain | None = None
+        self.drain = drain
         self._timer: Timer | None = None
         self._close_by = float("inf")
         self._renews_during_drain = False
