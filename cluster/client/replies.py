@@ -103,8 +103,6 @@ def refusal(reply: Reply, about: str) -> CoordinationError:
     if status == Status.REFUSED and len(reply) >= 4 and isinstance(detail, str) and isinstance(reply[2], str):
         return (Unavailable if reply[3] else UsageError)(f"{about}: {detail}", reply[2])
     if status == Status.BAD_REQUEST:
-        if isinstance(detail, str) and "admin" in detail:
-            return UsageError(f"{about}: {detail}", "connect with the admin role")
         return ProtocolError(f"{about}: the node rejected the request: {detail}", _INVALID_HINT)
     if status == Status.INVALID:
         return ProtocolError(f"{about}: the cluster rejected argument {detail} as invalid", _INVALID_HINT)

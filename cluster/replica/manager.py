@@ -130,7 +130,7 @@ class Manager:
     def resize(self, connection: Connection, operation: list[Any], respond: Responder) -> None:
         voters = operation[1]
         if connection.hello.role != "admin":
-            respond(replies.bad_request("changing the Raft group requires the admin role"))
+            respond(replies.admin_required("changing the Raft group"))
         elif voters not in VOTER_COUNTS:
             respond(replies.refused(f"a Raft group cannot have {voters} voters", "choose 3, 5 or 7", again=False))
         elif self._raft.resize(voters):

@@ -170,7 +170,7 @@ class Survivor:
             if connection.hello.role == "admin":
                 self._owner.spawn(self._answer(node, operation, respond), "tenure-recover")
             else:
-                respond(replies.bad_request("recovering a Raft group requires the admin role"))
+                respond(replies.admin_required("recovering a Raft group"))
 
         return {Op.LEAVE: handle, Op.RECOVER: handle}
 

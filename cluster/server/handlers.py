@@ -164,7 +164,7 @@ def change_group(
 ) -> bytes | None:
     """Start one of ``GROUP_OPS``. Returns the reply, or None if it will be passed to ``reply`` later."""
     if role != "admin":
-        return replies.bad_request("changing the Raft group requires the admin role")
+        return replies.admin_required("changing the Raft group")
     code, given = operation[0], arguments_of(operation)
     member = given["member"]
     if member or code != Op.TRANSFER:

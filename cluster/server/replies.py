@@ -42,6 +42,10 @@ def refused(text: str, hint: str, *, again: bool) -> bytes:
     return encode(Status.REFUSED, text, hint, again)
 
 
+def admin_required(action: str) -> bytes:
+    return refused(f"{action} requires the admin role", "connect with the admin role", again=False)
+
+
 def framed(rid: int, reply: bytes, heard: int = 0) -> bytes:
     """Frame a reply. ``heard``, the id of the last request received, is only included if it differs from ``rid``."""
     if heard and heard != rid:

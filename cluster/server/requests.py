@@ -228,7 +228,7 @@ class RequestHandler(RequestHandlerFields):
         if not context.batcher.queue.takes(False) or self.revocations >= REQUESTS_QUEUED_MAX:
             return replies.overloaded("REQUESTS_QUEUED_MAX")
         if client.connection.hello.role != "admin":
-            return replies.bad_request("revoking a lease requires the admin role")
+            return replies.admin_required("revoking a lease")
         self.revocations += 1
 
         def revoke_by_token() -> bytes:
@@ -278,7 +278,7 @@ class RequestHandler(RequestHandlerFields):
     def _backup(self, client: ClientConnection, rid: int, backup_id: bytes, offset: int) -> bytes | None:
         """Serve a backup request. Followers can do this too."""
         if client.connection.hello.role != "admin":
-            return replies.bad_request("creating a backup requires the admin role")
+            return replies.admin_required("creating a backup")
         number = client.number
         self._backups.get(backup_id, offset, lambda reply: self._context.reply(number, rid, reply))
         return None

@@ -173,7 +173,7 @@ def test_revoke() -> None:
         assert await world.aio.revoke("job", 0, force=True) == 1
         assert world.cluster.of(Op.REVOKE)[-1].op == [7, b"job", 0, True]
         world.cluster.once(
-            Op.REVOKE, Fate(answer=[int(Status.BAD_REQUEST), "revoking a lease requires the admin role"])
+            Op.REVOKE, Fate(answer=[int(Status.REFUSED), "revoking a lease requires the admin role", "", False])
         )
         with pytest.raises(UsageError, match="admin role"):
             await world.aio.revoke("job")

@@ -63,8 +63,8 @@ def test_operations_reach_log_with_normalized_address() -> None:
 def test_group_changes_require_admin_role(role: str) -> None:
     log = Log()
     for operation in ((Op.MEMBER_ADD, "h:1", ID), (Op.MEMBER_REMOVE, "h:1", ID), (Op.TRANSFER, "")):
-        status, text = answers_of(log, *operation, role=role)
-        assert status == Status.BAD_REQUEST
+        status, text, _, again = answers_of(log, *operation, role=role)
+        assert (status, again) == (Status.REFUSED, False)
         assert "admin role" in text
     assert not log.asked
 

@@ -123,6 +123,6 @@ def test_revoking_token_spares_next_holder_in_same_batch(place: int) -> None:
         assert (await admin.answer(admin.ask([int(Op.CHECK), successor, NAME, token + 1])))[0] == Status.OK
         assert await admin.answer(admin.ask(revocation)) == [Status.OK, 0]
         other = await Client(node, OTHER).open()
-        assert (await other.answer(other.ask([int(Op.REVOKE_TOKEN), NAME, token + 1, True])))[0] == Status.BAD_REQUEST
+        assert (await other.answer(other.ask([int(Op.REVOKE_TOKEN), NAME, token + 1, True])))[0] == Status.REFUSED
 
     run_on_node(scenario)
