@@ -30,7 +30,7 @@ from tenure.cluster.platform.ports import Env
 from tenure.cluster.platform.sockets import allow_descriptors
 from tenure.cluster.platform.wakeup import Wakeup, sleep
 from tenure.cluster.protocol.limits import DESCRIPTORS_WANTED
-from tenure.cluster.replica.replica_files import ReplicaFiles, Role, decode_error, encode_error
+from tenure.cluster.replica.replica_files import ProcessRole, ReplicaFiles, decode_error, encode_error
 from tenure.cluster.replica.runner import POLL_S, StandaloneReplica
 from tenure.core.errors import CoordinationError, UsageError
 from tenure.core.runtime import logs
@@ -249,7 +249,7 @@ class _Child(logging.Handler):
         logging.basicConfig(handlers=[self], level=level, format="%(message)s")
         try:
             config = _decode_config(fields, self._discover)
-            files = ReplicaFiles(config, self._env.wall(), Role.NODE_PROCESS)
+            files = ReplicaFiles(config, self._env.wall(), ProcessRole.NODE_PROCESS)
             runner = StandaloneReplica(self._env, config, files, drain_s, self._wakeup.wake)
             await runner.start()
             self._channel.send("started")

@@ -47,7 +47,7 @@ _ERRORS: Final = {
 }
 
 
-class Role(enum.Enum):
+class ProcessRole(enum.Enum):
     """What a process is to its replica."""
 
     WORKER = enum.auto()  # It runs the node, or can take it over.
@@ -102,7 +102,7 @@ class ReplicaFiles(Processes):
         CoordinationError: the disk failed.
     """
 
-    def __init__(self, config: NodeConfig, now: float, role: Role) -> None:
+    def __init__(self, config: NodeConfig, now: float, role: ProcessRole) -> None:
         super().__init__(now)
         self._directory = shared_directory(config)
         self._ephemeral = config.ephemeral
@@ -113,14 +113,14 @@ class ReplicaFiles(Processes):
         self._saw_rollout_ready = False
         try:
             with guarded(self._directory):
-                if role is Role.CLIENT:
+                if role is ProcessRole.CLIENT:
                     # Fail now if the file is not readable, for example because this process has changed its user.
                     with contextlib.suppress(FileNotFoundError):
                         self._read_unlocked()
                 else:
                     self._enter()
                 self._compare_settings()
-                if role is Role.WORKER:
+                if role is ProcessRole.WORKER:
                     self._locks[SUCCESSORS] = LockedFile(self._path(SUCCESSORS), shared=True)
         except BaseException:
             self.close()

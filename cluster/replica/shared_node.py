@@ -27,7 +27,7 @@ from tenure.cluster.replica.delay import DelayMeter
 from tenure.cluster.replica.node import Node
 from tenure.cluster.replica.node_process import ChildRunner
 from tenure.cluster.replica.replica import Replica
-from tenure.cluster.replica.replica_files import NODE, SUCCESSORS, ReplicaFiles, Role, shared_directory
+from tenure.cluster.replica.replica_files import NODE, SUCCESSORS, ProcessRole, ReplicaFiles, shared_directory
 from tenure.core.errors import CoordinationError, Unavailable
 from tenure.core.runtime import logs
 from tenure.core.runtime.address import Address
@@ -54,7 +54,7 @@ FAILURE_BACKOFF_S: Final = 2.0
 FAILURE_BACKOFF_MAX_S: Final = 30.0
 
 
-class Phase(enum.Enum):
+class ProcessPhase(enum.Enum):
     """How far this process is in its life. In every phase but the first, it runs the node if it gets the lock."""
 
     CLIENT = enum.auto()  # It descends from a process of the replica, and stays in this phase.
@@ -85,9 +85,11 @@ class SharedNode:
         self._settled: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         directory = shared_directory(config)
         ancestor = joined_ancestor(directory)
-        self._phase = Phase.SERVING if ancestor is None else Phase.CLIENT
+        self._phase = ProcessPhase.SERVING if ancestor is None else ProcessPhase.CLIENT
         with contextlib.ExitStack() as opened:
-            self.files = ReplicaFiles(config, env.wall(), Role.WORKER if ancestor is None else Role.CLIENT)
+            self.files = ReplicaFiles(
+                config, env.wall(), ProcessRole.WORKER if ancestor is None else ProcessRole.CLIENT
+            )
             opened.callback(self.files.close)
             if ancestor is None:
                 opened.enter_context(marking_children(directory))
@@ -171,8 +173,8 @@ class SharedNode:
     async def _start_node(self) -> Replica | ChildRunner | None:
         """Start the node, or return None if that is not up to this process."""
         until = self._env.clock() + START_TIMEOUT_S
-        while self._phase is not Phase.CLIENT and self.files.take_node():
-            if self._phase is Phase.DRAINING and self.files.state.drained:
+        while self._phase is not ProcessPhase.CLIENT and self.files.take_node():
+            if self._phase is ProcessPhase.DRAINING and self.files.state.drained:
                 break
             # An ephemeral node starts without data, so it must catch up again.
             self.files.publish(drained=False, ready=self.files.state.ready and not self._config.ephemeral)
@@ -202,7 +204,7 @@ class SharedNode:
         delay = DelayMeter(self._env)
         logger.info("shared_node.started node=%s pid=%d", self._config.address, process_id())
         self._settle()
-        if self._phase is not Phase.SERVING:
+        if self._phase is not ProcessPhase.SERVING:
             runner.begin_drain()
         try:
             while runner.failure is None:
@@ -236,22 +238,22 @@ class SharedNode:
     # Closing.
 
     def begin(self) -> None:
-        if self._phase is Phase.SERVING:
-            self._phase = Phase.CLOSING
+        if self._phase is ProcessPhase.SERVING:
+            self._phase = ProcessPhase.CLOSING
             self.files.release(SUCCESSORS)
         if self.runner is not None:
             self.runner.begin_drain()
 
     def is_needed_at_exit(self) -> bool:
-        return self._config.discover is not None and self._phase is not Phase.CLIENT
+        return self._config.discover is not None and self._phase is not ProcessPhase.CLIENT
 
     def finished(self) -> bool:
-        if self._phase is Phase.CLIENT:
+        if self._phase is ProcessPhase.CLIENT:
             return True
         self.begin()
         now = self._env.clock()
-        if self._phase is Phase.CLOSING:
-            self._phase = Phase.DRAINING
+        if self._phase is ProcessPhase.CLOSING:
+            self._phase = ProcessPhase.DRAINING
             self._drain_until = now + self.timeout_s
         if self.runner is not None and self.runner.is_drained():
             self._publish(drained=not self.files.has_successor())
