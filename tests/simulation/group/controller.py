@@ -57,6 +57,8 @@ class Controller:
         self._volumes: dict[int, Machine] = {}
         self._freed: list[str] = []
         self._reuse = self._rng.choice([0.0, 0.7])
+        self._start_s = self._rng.choice([(0.05, 0.2), (0.05, 3.0), (1.5, 3.0)])
+        self._is_silent = self._rng.random() < 0.4
         self._zones = self._rng.choice(["x", "xy", "xyz", "xyz"])
 
     @property
@@ -125,16 +127,17 @@ class Controller:
             self._volumes[slot] = machine
         pod = Pod(slot, self.release, machine)
         self.pods.insert(self._rng.randint(0, len(self.pods)), pod)
-        self._start_later(pod, self._rng.choice([0.2, 0.2, 3.0]) if self._world.checks.groups else 0.2)
+        self._start_later(pod, *(self._start_s if self._world.checks.groups else (0.05, 0.2)))
 
-    def _start_later(self, pod: Pod, within_s: float) -> None:
+    def _start_later(self, pod: Pod, earliest_s: float, latest_s: float) -> None:
+        self._world.network.absent.discard(pod.machine.host.name)
         self.acted_at = self._world.loop.time()
-        pod.starting = self._world.spawn(self._start(pod, within_s))
+        pod.starting = self._world.spawn(self._start(pod, self._rng.uniform(earliest_s, latest_s)))
 
-    async def _start(self, pod: Pod, within_s: float) -> None:
+    async def _start(self, pod: Pod, after_s: float) -> None:
         machine = pod.machine
         kind = pod.release.kind
-        await self._world.sleep(0.05, within_s)
+        await self._world.sleep(after_s)
         self.acted_at = self._world.loop.time()
         pod.ready = kind == "without tenure"
         if kind in ("without tenure", "crashes before joining"):
@@ -158,11 +161,12 @@ class Controller:
         """Kill the process, and restart it in the same pod."""
         self._kill(pod, power=self._rng.random() < 0.3)
         if not pod.terminating:
-            self._start_later(pod, 4.0)
+            self._start_later(pod, 0.05, 4.0)
 
     def lose(self, pod: Pod) -> None:
         """Remove a pod without any warning."""
         self.promise.deleting(pod.machine)
+        self._disconnect(pod)
         self._kill(pod, power=True)
         self._remove(pod)
 
@@ -173,9 +177,10 @@ class Controller:
         if self.storage != "volumes and names":
             self._freed += [pod.machine.host.name for pod in self.staying]
             for pod in self.staying:
+                self._disconnect(pod)
                 pod.machine.move(self._name())
         for pod in self.staying:
-            self._start_later(pod, self._rng.choice([0.2, 3.0]))
+            self._start_later(pod, *self._start_s)
 
     def delete(self, pod: Pod, work_s: float | None = None, grace_s: float = GRACE_S) -> None:
         """Send SIGTERM, after which the application works for ``work_s``, and SIGKILL after ``grace_s``."""
@@ -194,9 +199,16 @@ class Controller:
             self._kill(pod)
         self._remove(pod)
 
+    def _disconnect(self, pod: Pod) -> None:
+        """On some networks, an unused address neither refuses nor resets a connection."""
+        if self._is_silent:
+            self._world.note("silent", pod.machine)
+            self._world.network.absent.add(pod.machine.host.name)
+
     def _remove(self, pod: Pod) -> None:
         self.pods.remove(pod)
         self._world.destroy(pod.machine)
+        self._disconnect(pod)
         self.promise.removed(pod.machine)
         self.acted_at = self._world.loop.time()
         if self.storage != "volumes and names":

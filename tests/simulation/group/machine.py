@@ -86,6 +86,10 @@ class Machine:
         return self.replica is not None and self.replica.processes.state.rollout_ready
 
     @property
+    def sees_second_group(self) -> bool:
+        return self.replica is not None and bool(self.replica.second_group)
+
+    @property
     def is_running(self) -> bool:
         return self._booted
 

@@ -53,7 +53,7 @@ class Events:
     async def delete_all(self) -> None:
         spread_s = self._rng.choice([0.0, 0.0, 1.0])
         for pod in self._controller.staying:
-            self._controller.delete(pod, SLOW_WORK_S if self._rng.random() < 0.15 else None)
+            self._controller.delete(pod, SLOW_WORK_S if self._rng.random() < 0.2 else None)
             await self._world.sleep(0.0, spread_s)
 
     async def rollout(self) -> None:

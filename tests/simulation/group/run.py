@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import random
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from unittest.mock import patch
 
@@ -33,9 +33,16 @@ PROFILES = {
 }
 
 
+Sequence = Callable[[World], Awaitable[None]]
+
+
 def play(profile: str, seed: int) -> Counter[str]:
+    return play_sequence(PROFILES[profile], seed)
+
+
+def play_sequence(sequence: Sequence, seed: int) -> Counter[str]:
     with simulated(random.Random(seed)) as world:
-        world.loop.run_until_complete(PROFILES[profile](world))
+        world.loop.run_until_complete(sequence(world))
         return world.counts
 
 

@@ -160,6 +160,7 @@ class Network:
     Attributes:
         last_received_at: maps (source, target) to the last time that the target received data from the source.
         resolve: returns the hosts that a name stands for when a given host looks it up, or raises OSError.
+        absent: the names of hosts that are switched off, so that connecting to them times out.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, rng: random.Random) -> None:
@@ -171,6 +172,7 @@ class Network:
         self._ends: list[tuple[End, End]] = []
         self.last_received_at: dict[tuple[str, str], float] = {}
         self.resolve: Callable[[Host, str], list[str]] = lambda asker, name: [name]
+        self.absent: set[str] = set()
 
     def is_cut(self, source: Host, target: Host) -> bool:
         return self._cuts.get((source.name, target.name), 0) > 0
@@ -236,7 +238,7 @@ class Network:
                 first._out.dead = second._out.dead = True
                 survivor = second if first._out.source is host else first
                 self._ends.remove((first, second))
-                if survivor._out.source is not host:
+                if survivor._out.source is not host and host.name not in self.absent:
                     self.loop.call_later(DELAY_MEAN_S, survivor.reset)
         for address, (owner, _) in list(self.listeners.items()):
             if owner is host:
@@ -247,6 +249,9 @@ class Network:
     ) -> Any:
         await asyncio.sleep(DELAY_MEAN_S * 2)
         found = self.listeners.get(str(address))
+        if address.host in self.absent:
+            await asyncio.sleep(timeout_s)
+            raise TimeoutError(f"{address}: no answer (simulated)")
         if found is None:
             raise ConnectionRefusedError(f"{address}: connection refused (simulated)")
         target, target_factory = found

@@ -1,0 +1,212 @@
+"""Short sequences with the product's timings, each of which needs one rule. The seed varies their details."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from dataclasses import replace
+
+from tenure.cluster.config import REPLACE_AFTER_S
+from tenure.cluster.replica.drain import DRAIN_TIMEOUT_S
+from tests.simulation.group.machine import Machine
+from tests.simulation.group.world import World
+
+
+async def _form(world: World, zones: str = "xyz", spares: int = 0) -> None:
+    """Start a voter in each of these zones, and write a record."""
+    world.config = replace(world.config, voters=len(zones), replace_after_s=REPLACE_AFTER_S)
+    world.target = {len(zones)}
+    for zone in zones:
+        world.add(zone=zone)
+    await world.settle()
+    for _ in range(spares):
+        world.add()
+    await world.admin.aio.records.put("first", b"")
+    await world.sleep(2.1, 3.0)
+
+
+async def _evict(world: World, machine: Machine, after_s: float = 0.0, work_s: float = 0.0) -> None:
+    await world.sleep(after_s)
+    closing = world.spawn(machine.close(work_s))
+    await world.expect(f"{machine} finishes closing", closing.done, work_s + DRAIN_TIMEOUT_S - 1.0)
+    world.destroy(machine)
+
+
+async def _evict_together(world: World, machines: Iterable[Machine]) -> None:
+    await asyncio.gather(*(_evict(world, machine) for machine in machines))
+
+
+async def _goes_on(world: World) -> None:
+    # A leader takes a moment to notice that it has lost its majority.
+    await world.sleep(1.5)
+    await world.expect("the group goes on", world.leader, 10.0)
+    world.require(await world.admin.aio.records.get("first", timeout=10.0), "the record is lost")
+
+
+async def _grows_back(world: World) -> None:
+    while len(world.machines) < world.config.voters:
+        world.add()
+    await world.settle()
+
+
+# Leaving.
+
+
+async def crash_then_close(world: World) -> None:
+    await _form(world, spares=world.rng.randint(0, 1))
+    crashing, closing = world.rng.sample(world.voters(), 2)
+    world.destroy(crashing)
+    await _evict(world, closing, world.rng.uniform(0.05, 2.0))
+    await _goes_on(world)
+
+
+async def scale_to_one_and_back(world: World) -> None:
+    """The leader and a follower close in either order, perhaps just as the leadership is transferred."""
+    await _form(world)
+    leader = world.leading_machine()
+    follower = world.rng.choice([each for each in world.voters() if each is not leader])
+    first, second = world.rng.sample([leader, follower], 2)
+    await asyncio.gather(_evict(world, first), _evict(world, second, world.rng.uniform(0.0, 3.5)))
+    await _goes_on(world)
+    await _grows_back(world)
+
+
+async def restart_keeps_the_vote(world: World) -> None:
+    await _form(world)
+    machine = world.rng.choice(world.machines)
+    await machine.close(work_s=7.0)
+    machine.start()
+    await world.settle()
+    world.require(len(world.checks.history) == 1, "the members changed although a majority stayed")
+
+
+async def five_to_three_then_crash(world: World) -> None:
+    await _form(world, "xxyyz")
+    await _evict_together(world, world.rng.sample(world.machines, 2))
+    await world.sleep(REPLACE_AFTER_S + 5.0)
+    world.destroy(world.rng.choice(world.machines))
+    await _goes_on(world)
+
+
+async def slow_spare(world: World) -> None:
+    """Two voters close, and the only spare does not catch up."""
+    await _form(world, spares=1)
+    (spare,) = world.spares()
+    spare.host.disk_stalled = True
+    await _evict_together(world, world.rng.sample(world.voters(), 2))
+    await _goes_on(world)
+
+
+async def stop_all(world: World) -> None:
+    """All replicas stop within three seconds, and any majority can start the group again."""
+    await _form(world)
+    machines = list(world.machines)
+    await asyncio.gather(*(_evict(world, each, world.rng.uniform(0.0, 3.0)) for each in machines))
+    world.require(len(world.checks.history) == 1, "the members changed although all replicas were stopping")
+    world.machines = world.rng.sample(machines, 2)
+    for machine in world.machines:
+        machine.start()
+    await _goes_on(world)
+
+
+async def _replace_all(world: World, work_s: list[float], start_s: float) -> None:
+    """The new replicas either take the group over, or form an empty one."""
+    world.checks.groups_allowed = 1
+    for _ in range(world.config.voters):
+        world.loop.call_later(start_s, world.add)
+    await asyncio.gather(*(_evict(world, each, work_s=work_s.pop()) for each in world.machines))
+    await world.sleep(start_s)
+    await world.settle()
+
+
+async def delete_all_with_a_slow_one(world: World) -> None:
+    await _form(world)
+    await _replace_all(world, [0.0, 0.0, 12.0], world.rng.uniform(0.2, 3.0))
+
+
+async def last_one_evicted(world: World) -> None:
+    await _form(world)
+    await _evict_together(world, world.machines[1:])
+    await _replace_all(world, [0.0], world.rng.uniform(0.0, 3.0))
+
+
+# Finding the group, and spreading it.
+
+
+async def eight_of_ten_are_listed(world: World) -> None:
+    world.answer = lambda asker: world.rng.sample(world.names(), 8)
+    for _ in range(10):
+        world.add()
+    await world.settle(30.0)
+
+
+async def zone_fails_after_growth(world: World) -> None:
+    await _form(world, "aab")
+    for zone in "bcc":
+        world.add(zone=zone)
+    await world.sleep(REPLACE_AFTER_S - 1.0)
+    world.require(len(world.checks.history) == 1, "a vote moved to a spare that had just started")
+    await world.sleep(6.0)
+    world.require(len(world.checks.history) <= 3, "more than one vote moved")
+    for machine in [each for each in world.machines if each.config.zone == "a"]:
+        world.destroy(machine)
+    await _goes_on(world)
+
+
+async def two_groups(world: World) -> None:
+    await _form(world)
+    first = world.names()
+    world.checks.groups_allowed = 1
+    world.answer = lambda asker: [name for name in world.names() if (name in first) == (asker.name in first)]
+    second = [world.add() for _ in range(3)]
+    await world.expect("a second group forms", lambda: all(each.is_ready for each in second), 10.0)
+    world.answer = lambda asker: world.names()
+    both = list(world.machines)
+    new = world.add()
+
+    def reporting() -> int:
+        return sum(each.sees_second_group for each in both)
+
+    await world.expect("every replica reports the other group", lambda: reporting() == len(both), 20.0)
+    world.require(not await world.reaches(lambda: reporting() < len(both), 20.0), "a replica stopped reporting it")
+    world.require(not new.saved.cluster_id and not new.is_rollout_ready, "a new replica chose one of two groups")
+    for machine in second:
+        world.destroy(machine)
+    await world.expect("the problem ends", lambda: new.is_ready and not reporting(), 120.0)
+
+
+# Readiness for a rollout.
+
+
+async def _stays_unready(world: World, machine: Machine, although: str) -> None:
+    await world.sleep(8.0)
+    world.require(not machine.is_rollout_ready, f"a replica was ready for the rollout although {although}")
+
+
+async def silent_address_may_hide_a_group(world: World) -> None:
+    world.network.absent.add(world.add(start=False).host.name)
+    new = world.add()
+    await _stays_unready(world, new, "an address timed out")
+    world.network.absent.clear()
+    await world.expect("it is ready once the address refuses", lambda: new.is_rollout_ready, 10.0)
+
+
+async def unlisted_replica_is_not_ready(world: World) -> None:
+    world.answer = lambda asker: ["other"]
+    await _stays_unready(world, world.add(), "discovery did not list it")
+
+
+async def cluster_id_names_a_missing_group(world: World) -> None:
+    await _stays_unready(world, world.add(cluster_id=b"i" * 16), "its group was missing")
+
+
+async def group_without_a_leader(world: World) -> None:
+    await _form(world)
+    survivor, *others = world.machines
+    for machine in others:
+        world.destroy(machine)
+    await world.sleep(3.0)
+    new = world.add()
+    await _stays_unready(world, new, "the group had no leader")
+    world.require(not new.saved.cluster_id, "a replica stored the id of a group without a leader")
+    world.require(survivor.is_rollout_ready, "a replica lost its readiness")

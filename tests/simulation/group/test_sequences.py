@@ -1,0 +1,33 @@
+"""Ordinary sequences of events need no operator."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.simulation.group import sequences
+from tests.simulation.group.run import Sequence, play_sequence
+
+
+@pytest.mark.parametrize(
+    "sequence",
+    [
+        pytest.param(sequences.crash_then_close, marks=pytest.mark.shows("M1")),
+        pytest.param(sequences.scale_to_one_and_back, marks=[pytest.mark.shows("M2"), pytest.mark.quick]),
+        sequences.restart_keeps_the_vote,
+        sequences.five_to_three_then_crash,
+        sequences.slow_spare,
+        sequences.stop_all,
+        pytest.param(sequences.delete_all_with_a_slow_one, marks=pytest.mark.shows("M4")),
+        sequences.last_one_evicted,
+        pytest.param(sequences.eight_of_ten_are_listed, marks=pytest.mark.shows("M8")),
+        pytest.param(sequences.zone_fails_after_growth, marks=pytest.mark.shows("M9")),
+        pytest.param(sequences.two_groups, marks=pytest.mark.shows("M12")),
+        sequences.silent_address_may_hide_a_group,
+        sequences.unlisted_replica_is_not_ready,
+        sequences.cluster_id_names_a_missing_group,
+        sequences.group_without_a_leader,
+    ],
+)
+@pytest.mark.parametrize("seed", range(2))
+def test_sequence(sequence: Sequence, seed: int) -> None:
+    play_sequence(sequence, seed)
