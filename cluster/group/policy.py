@@ -75,6 +75,10 @@ class Voter:
         return self.evicted or (self.closing_s is not None and self.closing_s >= CLOSING_DELAY_S)
 
     @property
+    def is_overdue(self) -> bool:
+        return self.responds and self.closing_s is not None and self.closing_s >= SHRINK_AFTER_S
+
+    @property
     def is_staying(self) -> bool:
         return self.responds and self.closing_s is None
 
@@ -128,16 +132,16 @@ class VoterChange(NamedTuple):
 
 def next_step(group: PolicyInput) -> VoterChange | None:
     """Return the next change, or None if the group should stay as it is for now."""
-    if step := urgent_step(group):
+    if step := _transfer(group) or _shrink(group):
         return step
     if len(group.voters) > group.target:
         return _remove_surplus(group)
     return _add_spare(group) or _remove_dead(group) or _spread(group)
 
 
-def urgent_step(group: PolicyInput) -> VoterChange | None:
-    """Return a change that does not wait for a spare to catch up, because a closing voter has little time."""
-    return _transfer(group) or _shrink(group)
+def cannot_wait(group: PolicyInput) -> bool:
+    """Return whether a closing voter needs another change now, although a spare is still catching up."""
+    return any(voter.is_overdue for voter in group.voters) and bool(_transfer(group) or _shrink(group))
 
 
 def _transfer(group: PolicyInput) -> VoterChange | None:
@@ -148,7 +152,7 @@ def _transfer(group: PolicyInput) -> VoterChange | None:
 
 
 def _shrink(group: PolicyInput) -> VoterChange | None:
-    overdue = [voter for voter in group.followers if voter.responds and (voter.closing_s or 0.0) >= SHRINK_AFTER_S]
+    overdue = [voter for voter in group.followers if voter.is_overdue]
     if not overdue or not group.staying or group.leading_s < HEARD_S or _are_enough(len(group.staying), group):
         return None
     silent = [voter for voter in group.voters if not voter.responds]

@@ -326,7 +326,7 @@ class Manager:
         connected = any(row.node_id == step.address and row.connected for row in status.members)
         if not connected if offer is None else offer.closing_s is not None:
             self._raft.cancel_change(f"{step.address} no longer offers to vote")
-        elif policy.urgent_step(group) is not None:
+        elif policy.cannot_wait(group):
             self._raft.cancel_change("a closing voter cannot wait any longer")
 
     def _step_ended(self, step: VoterChange, outcome: ChangeOutcome) -> None:

@@ -70,8 +70,8 @@ def join(
             list. The function runs in a background thread, up to twice a second.
         voters: how many replicas of a new managed group vote: 3, 5 or 7. Change it later with ``members.resize``.
         replace_after: seconds (1 to 1 day) after which a spare replaces a voter that does not respond.
-        zone: the replica's failure domain, such as an availability zone. New voters are preferably taken from zones
-            that have none. Defaults to this host.
+        zone: the replica's failure domain, such as an availability zone. The group spreads its voters over the
+            zones. Defaults to this host.
         cluster_id: the id that ``tenure status`` shows. With it, the replica uses only that group or one that was
             recovered from it, and never forms a new one. Set it after the first start.
         node_process: run the node in a child process that ends with this one. Use it if the application keeps threads
@@ -100,7 +100,7 @@ def join(
             default is 0 with ``discover``, and otherwise 30. With 0, your program can start before the other members.
             Until they are running, operations raise ``Unavailable``, and latches and schedules wait.
         drain_timeout: seconds, from 0 to 1 day. ``close`` keeps the node running for up to this long, to hand its vote
-            to a spare, or while the other nodes need it to finish their work.
+            to a spare, or while the other nodes need it to finish their work. A managed group needs 8 to shrink.
 
     Returns:
         A coordinator. Closing it also stops the node, if that runs in this process. If the node fails later, for

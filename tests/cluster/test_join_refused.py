@@ -41,7 +41,7 @@ def test_different_secrets() -> None:
     for error in raised:
         assert isinstance(error, tenure.errors.AuthenticationError), raised
         assert "have different secrets for the role peer" in error.detail
-        assert "configure the same secret on both sides" in error.hint
+        assert "configure the same secret for this role on both sides" in error.hint
 
 
 def test_different_members() -> None:

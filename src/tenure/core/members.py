@@ -61,13 +61,13 @@ class GroupMembers(BlockingApi):
         return self._run(backend.change_members(node_id, False, timeout_s))
 
     def resize(self, voters: int, *, timeout: arguments.Seconds | None = None) -> None:
-        """Set the number of voters of a managed group to 3, 5 or 7.
+        """Set the number of voters to 3, 5 or 7.
 
-        This returns once the number is committed. The group then adds spares or removes voters, one at a time.
+        This returns once the number is committed. The group then adds spares or removes voters, one at a time. A
+        static group becomes a managed one, which cannot be undone.
 
         Raises:
-            UsageError: the number is invalid, the group is static, or the client does not have the admin role. Nothing
-                was changed.
+            UsageError: the number is invalid, or the client does not have the admin role. Nothing was changed.
             Unavailable: there is no quorum. Nothing was changed.
             Indeterminate: the request timed out, and the number may have changed.
         """

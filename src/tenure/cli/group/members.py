@@ -137,10 +137,12 @@ example:
         partial(_change, add=False),
     ),
     "resize": Action(
-        "set the number of voters of a managed group",
+        "set the number of voters, and make a static group managed",
         """
-Set the number of voters of a managed Raft group to 3, 5 or 7. The group then adds spares or removes
+Set the number of voters of a Raft group to 3, 5 or 7. The group then adds spares or removes
 voters, one at a time. Set --voters to the same number at the next deployment.
+
+A static group, including one with a single node, becomes a managed one. That cannot be undone.
 """,
         """
 example:
