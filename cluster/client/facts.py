@@ -16,6 +16,7 @@ from tenure.cluster.client.link.direct import ask_nodes
 from tenure.cluster.client.link.dispatcher import Dispatcher
 from tenure.cluster.client.link.request import Request
 from tenure.cluster.client.rows import is_responsive, records_share
+from tenure.cluster.group.succession import last_voters
 from tenure.cluster.platform.ports import Env
 from tenure.cluster.protocol.status import NodeStatus
 from tenure.core.errors import CoordinationError, closing_error
@@ -63,7 +64,7 @@ class CensusCall(Request):
         silent = {row.node_id for row in rows if not is_responsive(leader, row)}
         # The client's own addresses may lead to a second group.
         given = list(self._connector.endpoints)
-        wanted = dict.fromkeys([*leader.voting_members, *given, *(row.node_id for row in rows)])
+        wanted = dict.fromkeys([*leader.voting_members, *given, *(row.node_id for row in rows), *leader.non_members])
         addresses = [address for address in wanted if address not in (leader.node_id, *silent)][:NODES_ASKED_MAX]
         answers = await ask_nodes(self._env, self._connector, self._role, "operator", addresses, ANSWER_TIMEOUT_S)
         statuses = {address: answer for address, answer in answers.items() if isinstance(answer, NodeStatus)}
@@ -103,13 +104,17 @@ def group_facts(census: Census, leader: NodeStatus | None) -> GroupFacts:
     status = leader or census.group
     # A node may have answered at several addresses.
     nodes = list({node.node_id: node for node in census.nodes.values()}.values())
-    voters = status.voting_members
+    logged = {} if leader else last_voters(status.report, [node.report for node in nodes])
+    voters = list(logged) or status.voting_members
     return GroupFacts(
         voters=tuple(voters),
         nodes=tuple(map(_node_facts, nodes)),
-        managed=census.voters > 0,
-        has_spare=any(row.role in ("spare", "joining") for row in status.members),
-        formed=any(node.report.cluster_id for node in nodes),
+        wanted_voters=census.voters,
+        unchanged_s=status.members_age_ms / 1000,
+        spares=sum(row.role in ("spare", "joining") for row in status.members),
+        formed=any(node.report.cluster_id or node.report.has_data for node in nodes),
+        wanted_id=status.report.wanted_id.hex(),
+        awaited=() if leader else tuple(voter for voter in voters if not logged.get(voter)),
         leaderless_s=None if leader else _leaderless_s(nodes),
         silent_s={} if leader is None else {address: ms / 1000 for address, ms in leader.silent_ms.items()},
         replace_after_s=status.replace_after_ms / 1000,
@@ -127,6 +132,8 @@ def _node_facts(status: NodeStatus) -> NodeFacts:
     return NodeFacts(
         address=status.node_id,
         has_data=status.report.has_data,
+        has_old_data=status.report.set_aside is not None,
+        wanted_voters=status.report.wanted_voters,
         delay_ms=status.delay_ms,
         delayed_s=status.delayed_ms / 1000,
         disk_free_bytes=status.disk_free_bytes,

@@ -66,6 +66,14 @@ def decide(me: Report, others: Collection[Report]) -> Step:
     return _wait_for([best.address])
 
 
+def last_voters(me: Report, others: Collection[Report]) -> dict[str, bool]:
+    """Return the members of the most recent log, and for each whether one of these replicas has its data."""
+    holders = holders_of(me, others)
+    best = max(holders, key=_rank, default=me)
+    missing = _without(best, holders, {each.incarnation for each in (me, *others) if not each.has_data})
+    return {address: address not in missing for address, _ in best.members}
+
+
 def has_won(report: Report) -> bool:
     return bool(report.candidacy) and report.successor == report.candidacy
 

@@ -117,10 +117,12 @@ class NodeStatus(NamedTuple):
             clients and then failed before sending the new commit index.
         member: the node counts toward a majority.
         voters: the number of voters that a managed group keeps, or 0.
+        members_age_ms: the time since the members or that number last changed, or since the node started.
         restores: the start and end in milliseconds of each period whose writes may be lost, and the next version.
         refused: the number of requests that each limit has refused.
         problem: without a quorum, what the replica is waiting for.
         replicas: all addresses at which the replica knows or expects other replicas.
+        non_members: in a static group's reply to REPLICAS, the other replicas that report to the leader.
         silent_ms: on the leader, how long each other member has not responded.
         clock_ahead_s: how far the node's wall clock is ahead of the asker's. ``ask_nodes`` sets this.
     """
@@ -148,6 +150,7 @@ class NodeStatus(NamedTuple):
     election_min_ms: int = 0
     member: bool = False
     voters: int = 0
+    members_age_ms: int = 0
     ephemeral: bool = False
 
     # The server and its table.
@@ -184,6 +187,7 @@ class NodeStatus(NamedTuple):
 
     # Details for operators and the health check, which are not sent to other replicas.
     replicas: tuple[str, ...] = ()
+    non_members: tuple[str, ...] = ()
     changes: tuple[tuple[int, str, str], ...] = ()
     silent_ms: Mapping[str, int] = {}
     leaderless_ms: int = 0

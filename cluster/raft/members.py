@@ -57,6 +57,7 @@ class Members(MembersFields):
         self.disconnect: Callable[[Peer], None]
         self._on_change: Callable[[Sequence[str]], None] = lambda names: None
         self.lists = self._lists_at_start()
+        self.changed_at = runtime.clock()
         self._check_directory_owner()
         self._warn_about_member_mismatch()
         self.update()
@@ -176,6 +177,7 @@ class Members(MembersFields):
         """Put a member list into effect after its entry was appended to the log."""
         new = decode_member_list(index, command)
         old, self.lists = self.lists[-1], [*self.lists, new]
+        self.changed_at = self._runtime.clock()
         if new.names != old.names:
             logger.info(
                 "raft.members node=%s index=%d members=%s before=%s",

@@ -438,6 +438,7 @@ class RaftNode:
             election_min_ms=int(config.election_min_s * 1000),
             member=counts,
             voters=members.target,
+            members_age_ms=int((self._runtime.clock() - members.changed_at) * 1000),
             ephemeral=config.ephemeral,
         )
 

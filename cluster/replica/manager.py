@@ -125,7 +125,9 @@ class Manager:
             if address in rows and status.voters:
                 rows[address] = rows[address]._replace(zone=offered.offer.zone)
         members = tuple(rows[address] for address in sorted(rows))
-        respond(replies.encode(Status.OK, to_map(self._server.add_details(status)._replace(members=members))))
+        others = tuple(at for at, offered in self._offers.items() if at not in rows and offered.is_current(now))
+        status = self._server.add_details(status)._replace(members=members, non_members=others)
+        respond(replies.encode(Status.OK, to_map(status)))
 
     def resize(self, connection: Connection, operation: list[Any], respond: Responder) -> None:
         voters = operation[1]

@@ -91,7 +91,8 @@ def test_commands_manage_a_group_through_a_spare(fleet: Fleet, tmp_path: Path) -
     assert "was replaced" in run(tmp_path, f"members remove {voters[0]} --connect {spare}")
     assert "chooses its own voters" in run(tmp_path, f"members add {voters[0]} --connect {spare}", 2)
     assert "will keep 5 voters" in run(tmp_path, f"members resize 5 --connect {spare}")
-    assert "keeps 5 voters, but has only 4 replicas" in "".join(findings(tmp_path, spare))
+    (advice,) = [each for each in findings(tmp_path, spare) if "replicas" in each]
+    assert advice.endswith("; Run at least 5 replicas, and the group grows by itself.")
 
 
 def test_status_says_what_a_replica_waits_for(fleet: Fleet, tmp_path: Path) -> None:

@@ -15,7 +15,7 @@ from tenure.core.facts import BackendFacts, GroupFacts, NodeFacts
 from tenure.core.problems import Problem
 from tenure.core.runtime.steps import without_loop
 from tenure.health import check
-from tenure.health.backend import backend_problems
+from tenure.health.backend import GROWING_S, backend_problems
 from tenure.jobs.health import NO_WORKER_S
 from tenure.testing import FakeCoordinator
 from tenure.types import Promises
@@ -69,6 +69,33 @@ def test_advice_without_a_quorum_names_the_node_to_recover_from() -> None:
     (found,) = backend_problems(Promises("raft"), BackendFacts(100.0, group=group))
     assert found.since.timestamp() == 91
     assert all(words in found.message for words in ("Start c:1,", "a:1 has no data", "data directory of b:1 and"))
+
+
+def advice(group: GroupFacts) -> str:
+    return " ".join(each.message for each in backend_problems(Promises("raft"), BackendFacts(100.0, group=group)))
+
+
+@pytest.mark.parametrize(("set_aside", "options"), [(True, ""), (False, " --empty --longest-lease SECONDS")])
+def test_a_group_without_its_last_voter_names_it_and_one_command(set_aside: bool, options: str) -> None:
+    spare = NodeFacts("b:1", has_data=False, has_old_data=set_aside)
+    text = advice(GroupFacts(("a:1",), (spare,), wanted_voters=3, awaited=("a:1",), leaderless_s=9.0))
+    assert "waiting for the data of a:1." in text
+    assert text.split("'")[1::2] == [f"tenure recover --connect b:1{options}"]
+    assert "by itself" not in text
+
+
+def test_a_group_that_cluster_id_keeps_from_forming_needs_a_recovery() -> None:
+    nodes = (NodeFacts("b:1", has_data=False),)
+    text = advice(GroupFacts((), nodes, wanted_voters=3, formed=False, wanted_id="ab", leaderless_s=0.0))
+    assert "tenure recover --connect b:1 --empty" in text
+    assert "by itself" not in text
+
+
+def test_too_few_voters_are_a_problem_unless_the_group_is_growing() -> None:
+    group = GroupFacts(("a:1",), wanted_voters=3, spares=2)
+    assert advice(group) == ""
+    assert "Run at least 3 replicas" in advice(replace(group, spares=1))
+    assert "group.step_failed" in advice(replace(group, unchanged_s=GROWING_S + 1))
 
 
 def test_a_quorum_that_is_lost_during_the_check_is_reported_as_that(

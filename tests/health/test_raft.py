@@ -18,7 +18,7 @@ from tenure.cluster.client import operations
 from tenure.cluster.replica import delay, node, replica
 from tenure.core.values import moment
 from tenure.health import backend
-from tests.cli.test_any_address import run
+from tests.cli.test_any_address import findings, run
 from tests.cluster.faults.support_machine import small_disk
 from tests.cluster.group.conftest import fleet
 from tests.cluster.group.support import Fleet
@@ -86,14 +86,36 @@ def test_without_a_quorum_that_is_the_only_problem_for_everybody(
     fleet.kill(*lost)
     for coordinator in (client, fleet.running[survivor], fleet.running[spare]):
         (problem,) = await_problems(coordinator, ("raft", "no_quorum"))
-        assert f"Start {', '.join(sorted(lost))}," in problem.message
-        assert f"keep the data directory of {survivor} and" in problem.message
+        assert f"waiting for the data of {', '.join(sorted(lost))}." in problem.message
+        assert f"run 'tenure recover --connect {survivor}'" in problem.message
     assert [each.id for each in asyncio.run(client.aio.jobs.problems())] == ["backend/raft:no_quorum"]
     began = time.time()
     (listed,) = json.loads(run(tmp_path, f"health --connect {spare} --timeout 1 --json", 1))["problems"]
     assert (listed["kind"], listed["since"] < moment(began).isoformat()) == ("no_quorum", True)
     fleet.start(lost[0])
     await_problems(client, ("mail", "no_worker"))
+
+
+def test_data_that_has_returned_at_a_new_address_is_not_awaited(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(operations, "ELECTION_WAIT_S", 0.5)
+    *returning, lost = fleet.form()
+    fleet.kill(*returning, lost)
+    for address in returning:
+        fleet.start(data=address)
+    client = fleet.connect()
+    eventually(lambda: f"waiting for the data of {lost}." in client.problems()[0].message, WITHIN_S)
+
+
+@pytest.mark.shows("M6")
+def test_a_replica_with_discover_beside_a_static_group_names_one_command(fleet: Fleet, tmp_path: Path) -> None:
+    member = fleet.start(discover=None, single=True)
+    newcomer = fleet.start(voters=5)
+    for address in (member, newcomer):
+        await_problems(fleet.running[address], ("raft", "static_group"))
+    (finding,) = findings(tmp_path, newcomer)
+    assert "'tenure members resize 5'" in finding
+    fleet.kill(newcomer)
+    await_problems(fleet.running[member])
 
 
 def test_the_command_reports_a_group_that_it_cannot_reach(tmp_path: Path) -> None:

@@ -11,6 +11,8 @@ class NodeFacts:
     """What one node of a Raft group reports about itself.
 
     Attributes:
+        has_old_data: it has kept the data with which it voted before it was removed.
+        wanted_voters: the number of voters in its settings, or 0 without ``discover``.
         delay_ms, delayed_s: by how much the application's threads delay each of its steps, and for how long they have.
         disk_free_bytes: None if the node has no disk.
         expiring_certificate: the file and the Unix time of its expiry, if a certificate is due for renewal.
@@ -19,6 +21,8 @@ class NodeFacts:
 
     address: str
     has_data: bool = True
+    has_old_data: bool = False
+    wanted_voters: int = 0
     delay_ms: int = 0
     delayed_s: float = 0.0
     disk_free_bytes: int | None = None
@@ -33,7 +37,11 @@ class GroupFacts:
 
     Attributes:
         nodes: the voters and other replicas that responded.
-        formed: whether any of them has seen a group.
+        wanted_voters: the number of voters that a managed group keeps, or 0 for a static group.
+        unchanged_s: how long the voters and that number have been the same.
+        formed: whether any of the nodes has seen a group.
+        wanted_id: the ``cluster_id`` in the settings, or an empty string.
+        awaited: without a quorum, the voters whose data none of the nodes has.
         leaderless_s: how long there has been no leader, or None if there is a quorum.
         silent_s: for each voter, how long it has not responded to the leader. Empty without a quorum.
         second_group: an address at which there is another group, or an empty string.
@@ -41,9 +49,12 @@ class GroupFacts:
 
     voters: tuple[str, ...]
     nodes: tuple[NodeFacts, ...] = ()
-    managed: bool = False
-    has_spare: bool = False
+    wanted_voters: int = 0
+    unchanged_s: float = 0.0
+    spares: int = 0
     formed: bool = True
+    wanted_id: str = ""
+    awaited: tuple[str, ...] = ()
     leaderless_s: float | None = None
     silent_s: Mapping[str, float] = field(default_factory=dict)
     replace_after_s: float = 0.0

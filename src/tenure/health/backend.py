@@ -13,14 +13,16 @@ from tenure.core.promises import Promises
 from tenure.core.values import moment
 
 BackendKind = Literal[
-    "second_group", "unreachable", "no_quorum", "storage_nearly_full", "voter_missing", "incident", "node_stalling",
-    "certificate_expiring",
+    "second_group", "unreachable", "no_quorum", "storage_nearly_full", "voter_missing", "too_few_voters", "incident",
+    "static_group", "node_stalling", "certificate_expiring",
 ]  # fmt: skip
 BACKEND_KINDS: Final[tuple[BackendKind, ...]] = get_args(BackendKind)
 """All kinds of backend problem, most urgent first."""
 
 # A voter is missing once it has been silent this much longer than ``replace_after``, in which a spare would replace it.
 MISSING_MARGIN_S: Final = 15.0
+# A group that has enough spares gets this long to add each voter that it lacks.
+GROWING_S: Final = 30.0
 # A shorter burst of work in the application needs nobody's attention.
 STALLING_S: Final = 30.0
 # Records are reported before they are so full that new runs are rejected.
@@ -49,7 +51,8 @@ def backend_problems(promises: Promises, facts: BackendFacts) -> list[Problem]:
     """Return the problems of a backend that has responded, most urgent first."""
     found = [*_storage(promises, facts)]
     if (group := facts.group) is not None:
-        found += [*_second_group(group), *_no_quorum(group), *_missing_voters(group), *_nodes(group)]
+        for rule in (_second_group, _no_quorum, _missing_voters, _too_few_voters, _static_group, _nodes):
+            found += rule(group)
     found.sort(key=lambda each: (BACKEND_KINDS.index(each.kind), each.address))
     return [
         problem("backend", each.address or promises.store, each.kind, moment(facts.now - each.for_s), each.message)
@@ -89,42 +92,91 @@ def _second_group(group: GroupFacts) -> Iterator[_Found]:
 def _no_quorum(group: GroupFacts) -> Iterator[_Found]:
     if group.leaderless_s is None:
         return
-    if group.managed and not group.formed:
+    if group.wanted_voters and not (group.formed or group.wanted_id):
         node = group.nodes[0]
         message = f"No Raft group has formed, and {node.address} is waiting: {node.waiting}."
         yield _Found("no_quorum", f"{message} The group forms by itself once that is resolved.")
         return
+    advice = _managed_advice(group) if group.wanted_voters else _static_advice(group)
+    message = " ".join(["The Raft group has no quorum, so it cannot grant leases.", *advice])
+    yield _Found("no_quorum", message, group.leaderless_s)
+
+
+def _managed_advice(group: GroupFacts) -> Iterator[str]:
+    if group.voters and not group.awaited:
+        yield "The data of all its voters is there, so it should return by itself. Check the network between the nodes."
+        yield f"If it still does not return, {_recovery(group)}."
+        return
+    if not group.formed:
+        yield f"No replica of the group {group.wanted_id} was found, so check cluster_id."
+    yield f"It is waiting for the data of {', '.join(group.awaited) or 'its last voters'}."
+    yield "Start replicas with those data directories, or check the network."
+    yield f"If that data is permanently lost, {_recovery(group)}."
+
+
+def _static_advice(group: GroupFacts) -> Iterator[str]:
     has_data = {node.address: node.has_data for node in group.nodes}
     down = [voter for voter in group.voters if voter not in has_data]
-    empty = [voter for voter in group.voters if has_data.get(voter) is False]
-    survivors = [address for address in has_data if has_data[address]]
-    sentences = [
-        "The Raft group has no quorum, so it cannot grant leases.",
-        f"Start {', '.join(down)}, or check the network." if down else "Check the network between the nodes.",
-        *(f"{voter} has no data, so it cannot vote." for voter in empty if survivors),
-        *(
-            f"{node.address} is waiting: {node.waiting}."
-            for node in group.nodes
-            if node.has_data and node.address not in group.voters
-        ),
-    ]
-    if group.formed:
-        keep = f"keep the data directory of {', '.join(survivors)} and " if survivors else ""
-        sentences.append(f"If a majority is permanently lost, {keep}see 'tenure recover --help'.")
-    yield _Found("no_quorum", " ".join(sentences), group.leaderless_s)
+    yield f"Start {', '.join(down)}, or check the network." if down else "Check the network between the nodes."
+    for node in group.nodes:
+        if node.has_data and node.address not in group.voters:
+            yield f"{node.address} is waiting: {node.waiting}."
+        elif not node.has_data and node.address in group.voters and any(has_data.values()):
+            yield f"{node.address} has no data, so it cannot vote."
+    if group.formed or group.wanted_id:
+        yield f"If a majority is permanently lost, {_recovery(group)}."
+
+
+def _recovery(group: GroupFacts) -> str:
+    survivors = [node.address for node in group.nodes if node.has_data or node.has_old_data]
+    if survivors:
+        return f"keep the data directory of {', '.join(survivors)} and run 'tenure recover --connect {survivors[0]}'"
+    return (
+        f"run 'tenure recover --connect {group.nodes[0].address} --empty --longest-lease SECONDS', "
+        "which starts again without any records"
+    )
 
 
 def _missing_voters(group: GroupFacts) -> Iterator[_Found]:
     for address, silent_s in group.silent_s.items():
         if silent_s > group.replace_after_s + MISSING_MARGIN_S:
-            if not group.managed:
+            if not group.wanted_voters:
                 remedy = f"if it is permanently lost, replace it with 'tenure members add' and 'remove {address}'"
-            elif group.has_spare:
+            elif group.spares:
                 remedy = "search the Raft leader's log for group.step_failed to see why no spare has replaced it"
             else:
                 remedy = "start another replica, which replaces it"
             message = f"Voter {address} has not responded for {silent_s:.0f} s, so the group tolerates fewer failures."
             yield _Found("voter_missing", f"{message} Start it, or {remedy}.", silent_s, address)
+
+
+def _too_few_voters(group: GroupFacts) -> Iterator[_Found]:
+    count = len(group.voters)
+    wanted = group.wanted_voters
+    if group.leaderless_s is not None or count >= wanted:
+        return
+    if count + group.spares < wanted:
+        remedy = f"Run at least {wanted} replicas, and the group grows by itself."
+    elif group.unchanged_s > GROWING_S:
+        remedy = "Search the Raft leader's log for group.step_failed to see why no spare has become a voter."
+    else:
+        return
+    yield _Found(
+        "too_few_voters",
+        f"The Raft group has only {count} of its {wanted} voters, so it tolerates fewer failures, and its data "
+        f"depends on {', '.join(group.voters)}. {remedy}",
+        group.unchanged_s,
+    )
+
+
+def _static_group(group: GroupFacts) -> Iterator[_Found]:
+    node = next((node for node in group.nodes if node.wanted_voters), None)
+    if node is not None and not group.wanted_voters and group.leaderless_s is None:
+        yield _Found(
+            "static_group",
+            f"The replica at {node.address} has discover=, but the Raft group is static, so no replica can replace a "
+            f"member. Run 'tenure members resize {node.wanted_voters}' before you stop {', '.join(group.voters)}.",
+        )
 
 
 def _nodes(group: GroupFacts) -> Iterator[_Found]:

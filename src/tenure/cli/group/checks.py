@@ -16,7 +16,6 @@ from tenure.cluster.protocol.limits import (
     CLIENTS_INPUT_MAX_BYTES,
     CLIENTS_OUTPUT_MAX_BYTES,
     CONNECTIONS_MAX,
-    VOTER_COUNTS,
 )
 from tenure.cluster.protocol.status import NodeStatus
 from tenure.core.runtime.address import Address
@@ -89,13 +88,10 @@ def _unchecked(state: GroupState) -> Iterator[Finding]:
 
 def _number_of_members(state: GroupState) -> Iterator[Finding]:
     count = len(state.members)
-    if state.voters:
-        replicas = len(state.nodes) + len(state.others)
-        if count and replicas < state.voters:
-            text = f"the Raft group keeps {state.voters} voters, but has only {replicas} replicas that respond"
-            fewer = ", or lower the number with 'tenure members resize'" if state.voters > min(VOTER_COUNTS) else ""
-            yield Finding("warning", text, f"start more replicas{fewer}")
-    elif count == 1:
+    if state.voters or any(node.report.wanted_voters for node in state.replicas.values()):
+        # The health check has the advice for a group that is managed, or is meant to be.
+        return
+    if count == 1:
         yield Finding(
             "notice", "the Raft group has only one member, so there is no failover if it dies", "run three nodes"
         )
@@ -110,20 +106,20 @@ def _kind(voters: int) -> str:
 
 def _settings(state: GroupState) -> Iterator[Finding]:
     for address, node in state.replicas.items():
-        if (wanted := node.report.wanted_voters) != state.voters:
+        wanted = node.report.wanted_voters
+        if state.voters and wanted != state.voters:
             text = f"{address} is configured for {_kind(wanted)}, but follows {_kind(state.voters)}"
-            options = f"--discover and --voters {state.voters}" if state.voters else "--peers"
-            yield Finding("warning", text, f"start it with {options}, like the other replicas")
-        elif address in state.others and not state.voters:
+            yield Finding("warning", text, f"start it with --discover and --voters {state.voters}")
+        elif address in state.others and not wanted:
             text = f"{address} is not a member, so it works as a client"
             yield Finding("notice", text, "nothing needs to be done, and you can stop it at any time")
 
 
 def _zones(state: GroupState) -> Iterator[Finding]:
     zones = [state.nodes[address].report.zone if address in state.nodes else "" for address in state.members]
-    if state.voters and (zone := dominant_zone(zones)):
+    if 0 < state.voters <= len(zones) and (zone := dominant_zone(zones)):
         text = f"a majority of the voters is in the zone {zone}, so the group loses its quorum if that fails"
-        remedy = "spread the replicas (by default, a zone is a machine), and move a vote with 'tenure members remove'"
+        remedy = "run replicas in three or more zones (by default, a zone is a machine); the votes move by themselves"
         yield Finding("warning", text, remedy)
 
 
