@@ -71,10 +71,20 @@ class CensusCall(Request):
         return Census([leader.node_id, *given], {leader.node_id: leader, **statuses})
 
     async def _without_leader(self) -> Census | None:
-        addresses = self._dispatcher.link.addresses
+        census = await self._explore(self._connector, self._dispatcher.link.addresses)
+        unrestricted = self._connector.unrestricted()
+        if census is None or census.group.report.cluster_id or unrestricted is self._connector:
+            return census
+        # A new replica uses no other node, although it may be waiting for a group that has lost its leader.
+        wider = await self._explore(unrestricted, census.group.replicas)
+        if wider is None or wider.group.has_quorum:
+            return census
+        return Census(census.given, {**census.answers, **wider.answers})
+
+    async def _explore(self, connector: Connector, addresses: Sequence[str]) -> Census | None:
         try:
             statuses = await explore(
-                self._env, self._connector, self._role, addresses, ANSWER_TIMEOUT_S, most=NODES_ASKED_MAX
+                self._env, connector, self._role, addresses, ANSWER_TIMEOUT_S, most=NODES_ASKED_MAX
             )
         except CoordinationError:
             return None

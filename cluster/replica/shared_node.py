@@ -296,6 +296,9 @@ class SharedConnector(TcpConnector):
         problem = self._shared.files.state.problem
         return super().problem() if problem is None else problem.detail
 
+    def unrestricted(self) -> TcpConnector:
+        return TcpConnector([], self._secrets, tls=self._tls)
+
     async def open(
         self, env: Env, address: str, hello: Hello, server_name: str | None = None
     ) -> tuple[Connection, Welcome]:

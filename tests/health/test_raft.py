@@ -102,7 +102,8 @@ def test_data_that_has_returned_at_a_new_address_is_not_awaited(fleet: Fleet, mo
     fleet.kill(*returning, lost)
     for address in returning:
         fleet.start(data=address)
-    client = fleet.connect()
+    # A new replica does not use a group without a leader, but its health check must see that group.
+    client = fleet.running[fleet.start()]
     eventually(lambda: f"waiting for the data of {lost}." in client.problems()[0].message, WITHIN_S)
 
 

@@ -34,6 +34,10 @@ class Connector(ABC):
         """Return what is known about why no node can be used, for error messages. Safe to call from any thread."""
         return "" if self.discovery is None else self.discovery.problem
 
+    def unrestricted(self) -> Connector:
+        """Return a connector that also reaches the nodes that this one must not use, to ask them for their status."""
+        return self
+
     @abstractmethod
     async def open(self, env: Env, address: str, hello: Hello) -> tuple[Connection, Welcome]:
         """Connect and perform the handshake. Raises OSError, TimeoutError or CoordinationError."""
