@@ -24,7 +24,7 @@ from tenure.core.errors import CoordinationError, Unavailable
 _IF_LOST: Final = "if that data is permanently lost, see 'tenure recover --help'"
 
 
-class Step(NamedTuple):
+class SuccessionStep(NamedTuple):
     """What a replica without a leader does next.
 
     Attributes:
@@ -37,32 +37,32 @@ class Step(NamedTuple):
     waiting: CoordinationError | None = None
 
 
-def decide(me: Report, others: Collection[Report]) -> Step:
+def decide(me: Report, others: Collection[Report]) -> SuccessionStep:
     """Return the next step for the replica ``me``. None of these replicas knows a leader of its group."""
     if has_won(me):
-        return Step("found")
+        return SuccessionStep("found")
     holders = holders_of(me, others)
     if not holders or _can_elect(holders):
-        return Step()
+        return SuccessionStep()
     if winner := next(filter(has_won, holders), None):
         return _wait_for([winner.address])
     if any(each.left and not each.candidacy for each in holders):
-        return Step(waiting=Unavailable("a recovery by command has not finished", "run 'tenure recover' again"))
+        return SuccessionStep(waiting=Unavailable("a recovery by command has not finished", "run 'tenure recover' again"))
     best = max(holders, key=_rank)
     unjoined = {each.incarnation for each in (me, *others) if not each.has_data}
     if missing := _without(best, holders, unjoined):
-        return Step(waiting=_missing_data(best, missing))
+        return SuccessionStep(waiting=_missing_data(best, missing))
     if not me.has_data:
         return _wait_for([best.address])
     if not me.left:
-        return Step("leave")
+        return SuccessionStep("leave")
     if staying := _without(best, [each for each in holders if each.left], unjoined):
         return _wait_for(staying)
     if best is me and not me.successor:
         undecided = _without(me, _supporters(me, holders), unjoined)
-        return _wait_for(undecided) if undecided else Step("found")
+        return _wait_for(undecided) if undecided else SuccessionStep("found")
     if best.candidacy and not best.successor and _may_choose(me, holders):
-        return Step("name", best.candidacy)
+        return SuccessionStep("name", best.candidacy)
     return _wait_for([best.address])
 
 
@@ -131,9 +131,9 @@ def _may_choose(me: Report, holders: Sequence[Report]) -> bool:
     return not me.successor or any(each.candidacy == me.successor and each.successor for each in holders)
 
 
-def _wait_for(addresses: Sequence[str]) -> Step:
+def _wait_for(addresses: Sequence[str]) -> SuccessionStep:
     text = f"the Raft group is moving to new addresses, and waits for the data of {', '.join(addresses)}"
-    return Step(waiting=Unavailable(text, "this takes a few seconds; if it lasts, see 'tenure recover --help'"))
+    return SuccessionStep(waiting=Unavailable(text, "this takes a few seconds; if it lasts, see 'tenure recover --help'"))
 
 
 def _missing_data(log: Report, missing: Sequence[str]) -> CoordinationError:
@@ -154,9 +154,15 @@ def yields(me: Report, other: Report, led: bool) -> bool:
     if me.successor and me.successor in (other.cluster_id, *other.predecessors):
         return True
     if own not in other.predecessors:
-        return False
+        return not (led or me.has_data) and _has_forgotten(other, me)
     inherited = next((end.position for end in other.inherited if end.cluster_id == own), None)
     return inherited is None or not (led or (me.established and me.position > inherited))
+
+
+def _has_forgotten(other: Report, me: Report) -> bool:
+    """Return whether the group of ``other`` has the same origin, and may have dropped that of ``me`` from its list."""
+    is_known = other.cluster_id in (me.cluster_id, *me.predecessors)
+    return not is_known and len(other.predecessors) >= PREDECESSORS_MAX and other.predecessors[0] in me.predecessors
 
 
 def predecessors(reports: Collection[Report]) -> tuple[bytes, ...]:

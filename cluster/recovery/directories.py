@@ -44,7 +44,7 @@ def write_directory(env: Env, directory: str, new: NewGroupState) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class Survivor:
+class SurvivingData:
     """The data read from a surviving node.
 
     Attributes:
@@ -59,7 +59,7 @@ class Survivor:
     covered: int
 
 
-def survey(env: Env, disk: Disk, directory: str, node_id: str) -> Survivor:
+def survey(env: Env, disk: Disk, directory: str, node_id: str) -> SurvivingData:
     """Read the data directory of a stopped node, without modifying it.
 
     Raises:
@@ -70,7 +70,7 @@ def survey(env: Env, disk: Disk, directory: str, node_id: str) -> Survivor:
     return survivor_of(env, read_directory(disk, directory), directory, node_id)
 
 
-def survivor_of(env: Env, node_data: StoppedNodeData, directory: str, node_id: str) -> Survivor:
+def survivor_of(env: Env, node_data: StoppedNodeData, directory: str, node_id: str) -> SurvivingData:
     """Apply a node's whole log to its snapshot. Raises the same errors as ``survey``."""
     table, members, covered = _initial_state(node_data, directory)
     last, last_term = covered, node_data.snapshot[1] if node_data.snapshot else 0
@@ -85,7 +85,7 @@ def survivor_of(env: Env, node_data: StoppedNodeData, directory: str, node_id: s
     # recovery.
     made_ms = min(int(env.wall() * 1000), restores.last_write_ms(table))
     backup = Backup(env.entropy(ID_BYTES), made_ms, node_id, last, node_data.state.term, members, table.snapshot())
-    return Survivor(backup, last_term, covered)
+    return SurvivingData(backup, last_term, covered)
 
 
 def member_lists(storage: Storage) -> list[MemberList]:

@@ -123,14 +123,15 @@ class Recovery:
         Raises:
             CoordinationError: the recovery did not finish. It is safe to repeat, and nothing has been lost.
         """
-        leaving = {address: survivors.reports[address] for address in survivors.logs or [survivors.source]}
+        leaving = {address: report for address, report in survivors.reports.items() if report.has_data}
+        leaving[survivors.source] = survivors.reports[survivors.source]
         left = dict(survivors.reports)
         for address, report in leaving.items():
             await self._call(address, Op.LEAVE)
             status = await self._await(address, "leave the old group", lambda status: status.report.left)
             left[address] = status.report
             progress(f"{report.address} has left the old group")
-        source = Survivors(left, ()).source if survivors.holders else survivors.source
+        source = Survivors({address: left[address] for address in leaving}, ()).source
         earlier = b"".join(succession.predecessors(left.values()))
         progress(f"starting the new group from {left[source].address}")
         cluster_id, _ = await self._call(source, Op.RECOVER, longest_ms, not survivors.holders, earlier, False)

@@ -40,7 +40,7 @@ LEAVE_AFTER_S: Final = 2.0
 """How long the conditions for leaving must hold. A single survey can mislead, because its answers differ in age."""
 
 
-class Owner(Protocol):
+class SurvivingReplica(Protocol):
     """What a recovery needs from its replica."""
 
     @property
@@ -62,7 +62,7 @@ class Owner(Protocol):
 class Survivor:
     """Takes part in the recoveries of one replica's group."""
 
-    def __init__(self, owner: Owner) -> None:
+    def __init__(self, owner: SurvivingReplica) -> None:
         self._owner = owner
         self._busy = asyncio.Lock()
         self._found_at: list[str] = []
@@ -115,7 +115,7 @@ class Survivor:
             group = [me, *succession.holders_of(me, others)]
             led = any(each.cluster_id in survey.led for each in group)
             usable = owner.is_placed and owner.config.accepts(me.cluster_id, me.predecessors)
-            step = succession.Step()
+            step = succession.SuccessionStep()
             if usable and not led and owner.node is not None and not _has_quorum(owner.node):
                 step = succession.decide(me, others)
             if self._is_time_to_leave(me, step):
@@ -129,7 +129,7 @@ class Survivor:
                     return Unavailable(f"the recovered state cannot be saved: {error}", "free some disk space")
             return step.waiting
 
-    def _is_time_to_leave(self, me: Report, step: succession.Step) -> bool:
+    def _is_time_to_leave(self, me: Report, step: succession.SuccessionStep) -> bool:
         now = self._owner.env.clock()
         if step.action != "leave":
             self._leaving = None

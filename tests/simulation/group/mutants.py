@@ -21,6 +21,7 @@ from tenure.cluster.replica import drain, manager, survivor, tracker
 from tenure.cluster.replica.node import Node
 from tenure.cluster.replica.replica import Replica
 from tenure.cluster.server.server import Server
+from tests.simulation.group import succession_mutants
 from tests.simulation.group.run import play
 from tests.simulation.mutant import LIVENESS, SAFETY, Mutant, Patch, patched, replaced
 
@@ -264,4 +265,4 @@ RECOVERY = {
     ),
 }
 
-MUTANTS = {**FORMING, **POLICIES, **RECOVERY}
+MUTANTS = {**FORMING, **POLICIES, **RECOVERY, **succession_mutants.MUTANTS}

@@ -43,7 +43,7 @@ async def _interrupted_recovery(world: World) -> None:
     await world.sleep(0.1, 2.0)
 
 
-async def _fall_behind(world: World, voter: Machine) -> None:
+async def fall_behind(world: World, voter: Machine) -> None:
     """Stop a voter, and wait until a write has been confirmed without it."""
     voter.crash()
     writes = world.counts["writes"]
@@ -55,7 +55,7 @@ async def _lose_voters(world: World) -> list[Machine]:
     rng, voters = world.rng, world.rng.sample(world.voters(), world.config.voters)
     missing = voters[: len(voters) // 2 + 1]
     if len(voters) - len(missing) > 1:
-        await _fall_behind(world, voters[-1])
+        await fall_behind(world, voters[-1])
     world.checks.majority_destroyed(world.nodes([each for each in voters if each not in missing]))
     for machine in missing:
         world.destroy(machine)
@@ -67,7 +67,7 @@ async def _lose_voters(world: World) -> list[Machine]:
 
 async def _permute_addresses(world: World) -> None:
     """Restart all machines, so that none has its old address. One of the voters is behind the others."""
-    await _fall_behind(world, world.rng.choice(world.voters()))
+    await fall_behind(world, world.rng.choice(world.voters()))
     names = world.names()
     shift = world.rng.randrange(1, len(names))
     for machine in world.machines:

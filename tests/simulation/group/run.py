@@ -12,7 +12,7 @@ from unittest.mock import patch
 from tenure.cluster.platform import machine
 from tests.simulation.cluster.group_settings import GroupSettings, applied_settings
 from tests.simulation.cluster.run import no_collection
-from tests.simulation.group import faults, forming, operations, platform, recovery
+from tests.simulation.group import faults, forming, operations, platform, recovery, succession
 from tests.simulation.group.world import World
 
 PROFILES = {
@@ -30,6 +30,7 @@ PROFILES = {
     "reboot": operations.reboot,
     "recovery": recovery.lost_majority,
     "partitioned-recovery": recovery.partitioned_survivors,
+    **succession.PROFILES,
 }
 
 
@@ -44,6 +45,12 @@ def play_sequence(sequence: Sequence, seed: int) -> Counter[str]:
     with simulated(random.Random(seed)) as world:
         world.loop.run_until_complete(sequence(world))
         return world.counts
+
+
+def play_interrupted(winner: bool, call: int) -> str:
+    """Play the same recovery each time. See ``succession.interrupted``."""
+    with simulated(random.Random(0)) as world:
+        return world.loop.run_until_complete(succession.interrupted(world, winner, call))
 
 
 @contextmanager

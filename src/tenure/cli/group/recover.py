@@ -23,7 +23,7 @@ from tenure.core.errors import UsageError
 
 if TYPE_CHECKING:
     from tenure.cluster.recovery.backup import NewGroupState
-    from tenure.cluster.recovery.directories import Survivor
+    from tenure.cluster.recovery.directories import SurvivingData
 
 DESCRIPTION = """
 Use this only if a majority of the voters is permanently lost. Never recover while they may still be
@@ -147,7 +147,7 @@ def _check(args: argparse.Namespace, directory: str, members: list[str]) -> None
         check_renamable(directory)
 
 
-def _save(args: argparse.Namespace, survivor: Survivor) -> None:
+def _save(args: argparse.Namespace, survivor: SurvivingData) -> None:
     from tenure.cluster.platform.files import write_file
     from tenure.cluster.recovery.backup import encode
 
@@ -155,7 +155,7 @@ def _save(args: argparse.Namespace, survivor: Survivor) -> None:
         write_file(args.save, encode(survivor.backup))
 
 
-def _report(args: argparse.Namespace, survivor: Survivor, state: NewGroupState, directory: str) -> None:
+def _report(args: argparse.Namespace, survivor: SurvivingData, state: NewGroupState, directory: str) -> None:
     backup = survivor.backup
     report: dict[str, Any] = {
         "done": args.yes,
