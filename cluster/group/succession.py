@@ -47,7 +47,9 @@ def decide(me: Report, others: Collection[Report]) -> SuccessionStep:
     if winner := next(filter(has_won, holders), None):
         return _wait_for([winner.address])
     if any(each.left and not each.candidacy for each in holders):
-        return SuccessionStep(waiting=Unavailable("a recovery by command has not finished", "run 'tenure recover' again"))
+        return SuccessionStep(
+            waiting=Unavailable("a recovery by command has not finished", "run 'tenure recover' again")
+        )
     best = max(holders, key=_rank)
     unjoined = {each.incarnation for each in (me, *others) if not each.has_data}
     if missing := _without(best, holders, unjoined):
@@ -133,7 +135,9 @@ def _may_choose(me: Report, holders: Sequence[Report]) -> bool:
 
 def _wait_for(addresses: Sequence[str]) -> SuccessionStep:
     text = f"the Raft group is moving to new addresses, and waits for the data of {', '.join(addresses)}"
-    return SuccessionStep(waiting=Unavailable(text, "this takes a few seconds; if it lasts, see 'tenure recover --help'"))
+    return SuccessionStep(
+        waiting=Unavailable(text, "this takes a few seconds; if it lasts, see 'tenure recover --help'")
+    )
 
 
 def _missing_data(log: Report, missing: Sequence[str]) -> CoordinationError:

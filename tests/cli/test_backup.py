@@ -182,3 +182,8 @@ def test_save_does_not_overwrite_without_force(saved: Path, capsys: pytest.Captu
     assert run(["snapshot", "save", "new", "--connect", "127.0.0.1:1", "--timeout", "0.1"], prog="tenure") == 69
     assert saved.read_bytes() == before
     assert not Path("new").exists()
+
+
+@pytest.mark.shows("M11")
+def test_longest_lease_does_not_cut_short_a_lease_that_is_held() -> None:
+    assert new_group_state(backup(), MEMBERS, longest_ms=1_000).wait_ms == 6_000

@@ -11,6 +11,7 @@ import pytest
 
 import tenure
 from tenure._connect_raft import raft_of
+from tenure.cli.output import duration
 from tests.cli.test_any_address import run
 from tests.cluster.faults.support_group import status_of
 from tests.cluster.group.conftest import fleet
@@ -103,21 +104,36 @@ def test_old_voter_returns_with_the_new_cluster_id(fleet: Fleet, tmp_path: Path)
     fleet.await_voters(survivor, lost[0])
 
 
-def test_recovery_after_a_restart_with_permuted_addresses(fleet: Fleet, tmp_path: Path) -> None:
-    addresses = fleet.form(6)
-    application = fleet.running[addresses[0]]
-    token, old_id = use(application), application.status().cluster_id
-    fleet.kill(*addresses)
-    for address, data in zip(addresses, [*addresses[1:], addresses[0]], strict=True):
-        fleet.start(address, data=data)
-    application = fleet.running[addresses[3]]
-    with pytest.raises(tenure.Unavailable):
-        application.acquire("work", timeout=2)
-    assert {each.status().cluster_id for each in fleet.running.values()} == {old_id}
-    run(tmp_path, f"recover --connect {addresses[3]} --yes")
+@pytest.mark.shows("M11")
+def test_dry_run_says_what_follows_and_the_wait_can_be_shortened(fleet: Fleet, tmp_path: Path) -> None:
+    survivor, *lost = fleet.form()
+    application = fleet.running[survivor]
+    lease = application.acquire("long", lease_time=3600, timeout=WITHIN_S)
+    assert lease is not None
+    lease.release()
+    token = use(application)
+    await_replicas(fleet, survivor, *lost)
+    fleet.kill(*lost)
+    shown = run(tmp_path, f"recover --connect {survivor}")
+    assert f"first grant     {duration(3600)} after the recovery" in shown
+    assert "--longest-lease" in shown
+    assert "'tenure incident'" in shown
+    shorter = f"recover --connect {survivor} --longest-lease {LEASE_S}"
+    assert json.loads(run(tmp_path, f"{shorter} --json"))["wait"] == LEASE_S
+    run(tmp_path, f"{shorter} --yes")
     check_recovered(application, token)
-    await_replicas(fleet, *addresses)
-    eventually(lambda: len(fleet.voters()) == 3, WITHIN_S)
+
+
+def test_recovery_uses_the_data_of_a_removed_voter(fleet: Fleet, tmp_path: Path) -> None:
+    removed, *others = fleet.form(4)
+    application = fleet.running[removed]
+    token = use(application)
+    await_replicas(fleet, removed, *others)
+    application.members.remove(removed, timeout=WITHIN_S)
+    eventually((fleet.directory / removed / "set-aside").exists, WITHIN_S)
+    fleet.kill(*others)
+    assert "set aside" in run(tmp_path, f"recover --connect {removed} --yes")
+    check_recovered(application, token)
 
 
 def test_empty_recovery_needs_consent_and_the_admin_role_and_is_a_loss(fleet: Fleet, tmp_path: Path) -> None:

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import itertools
 import random
 from collections.abc import Callable
+from contextlib import suppress
 
 import pytest
 
-from tenure.cluster.storage import StorageDamaged, open_storage
+from tenure.cluster.storage import Storage, StorageDamaged, open_storage
 from tenure.cluster.storage.meta import PersistentState
-from tenure.cluster.storage.offline import StoppedNodeData, begin_directory, read_directory
+from tenure.cluster.storage.offline import StoppedNodeData, begin_directory, read_directory, read_set_aside
 from tenure.cluster.storage.snapshots import slices
 from tenure.core.errors import UsageError
 from tests.simulation.virtual.disk import Crash, SimDisk
@@ -141,3 +143,32 @@ def test_offline_read_rejects_corrupted_journal() -> None:
 def test_offline_read_rejects_directory_of_non_member(drive: SimDisk) -> None:
     with pytest.raises(UsageError, match="does not belong to a node that has joined"):
         read(drive)
+
+
+def test_voters_data_stays_set_aside_through_power_cuts_and_an_abandoned_catch_up() -> None:
+    def reopen(drive: SimDisk) -> Storage:
+        return open_storage(SteppedEnv(drive, random.Random(2)).port, "/srv/n1", "fsync", segment_bytes=4096)
+
+    removed = SimDisk()
+    storage = reopen(removed)
+    storage.meta.save(term=1, cluster_id=STATE.cluster_id, formed=STATE.formed, joined=True)
+    storage.journal.add(b"confirmed", 1, 1)
+    storage.meta.save(**storage.discarding())
+    storage.close()
+    for call in itertools.count(1):
+        drive = removed.copy(random.Random(call))
+        drive.crash_at = call
+        with suppress(Crash):
+            reopen(drive)
+            break
+        drive.crash_power()
+        storage = reopen(drive)
+        assert storage.empty
+        storage.meta.save(term=2)
+        storage.journal.add(b"partial", 1, 2)
+        storage.meta.save(**storage.discarding())
+        storage.close()
+        storage = reopen(drive)
+        assert storage.meta.set_aside == (STATE.cluster_id, 1, 1)
+        assert read_set_aside(storage, "/srv/n1").entries == [(b"confirmed", 1, 1)]
+    assert call > 10

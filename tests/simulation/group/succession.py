@@ -14,7 +14,7 @@ from tests.simulation.group.recovery import fall_behind
 from tests.simulation.group.world import World
 
 RETURN_S = 30.0
-STALL_S = 6.0
+STALL_S = 10.0
 """Long enough for a recovery that should not happen."""
 
 
@@ -156,34 +156,28 @@ async def reused_address(world: World) -> None:
     move_all(world)
     start([behind, *old])
     await world.sleep(STALL_S)
+    _check_groups(world, 1)
     start(world.machines)
     await finish(world)
 
 
 async def rival(world: World) -> None:
-    """The best directory has a copy. The two cannot reach each other, and the others reach them only at times."""
+    """The best directory stops when it has one vote, or when it has won. A copy of it then asks for the votes."""
     await form(world)
     move_all(world)
     start(world.machines)
     await world.sleep(0.5)
     *others, best = _by_rank(world)
-    rivals = [best, _copy(world, best)]
-    _separate(world, rivals[:1], rivals[1:])
-    start(rivals)
-    known = {each.host.name: [*others, world.rng.choice(rivals)] for each in others}
-    world.answer = lambda asker: [each.host.name for each in known.get(asker.name, world.machines)]
-    await world.reaches(lambda: all(each.saved.successor for each in others), RETURN_S, poll_s=0.005)
-    # A winner's new group does not appear at once.
-    for machine in rivals:
-        machine.host.disk_stalled = True
-    await world.reaches(lambda: any(each.saved.successor for each in rivals), 3.0)
-    winners = [each for each in rivals if each.saved.successor]
-    _separate(world, winners, others)
-    known.clear()
+    copy = _copy(world, best)
+    watched = world.rng.choice([others, [best]])
+    await world.reaches(lambda: any(each.saved.successor for each in watched), RETURN_S, poll_s=0.001)
+    for machine in world.machines:
+        machine.crash()
+    start([*others, copy])
     await world.sleep(STALL_S)
-    for machine in rivals:
-        machine.host.disk_stalled = False
-    await world.sleep(2.0)
+    _separate(world, [best], [copy])
+    best.start()
+    await world.sleep(STALL_S)
     _check_groups(world, 2)
     world.network.heal()
     await finish(world)
@@ -198,9 +192,11 @@ async def clone(world: World) -> None:
     """All directories of a running group are copied, and started elsewhere. They find the original."""
     await form(world)
     copies = [_copy(world, each) for each in list(world.machines)]
-    world.answer = lambda asker: [each.host.name for each in copies]
+    names = {each.host.name for each in copies}
+    world.answer = lambda asker: [name for name in world.names() if (name in names) == (asker.name in names)]
     start(copies)
     await world.sleep(STALL_S)
+    _check_groups(world, 1)
     await finish(world, reboots=0)
 
 
@@ -223,7 +219,7 @@ async def isolated_clone(world: World) -> None:
     for client in world.clients:
         client.host.life += 1
     world.network.heal()
-    await world.sleep(2 * STALL_S)
+    await world.sleep(STALL_S)
     if any(each.saved.cluster_id != cluster_id for each in originals):
         world.checks.unsafe("the original group yielded to its copy")
     await world.sleep(0.0)

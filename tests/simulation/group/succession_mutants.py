@@ -49,7 +49,7 @@ MUTANTS = {
     "any data from a member's address counts": _mutant(
         patched(succession, "_is_data_of", lambda holder, member, _: holder.data_of == member[0]),
         "reused-address",
-        SAFETY + "(is lost|was granted)|" + LIVENESS,
+        SAFETY + "(groups instead of|was granted)",
     ),
     "any log can be the successor": _mutant(_around("_rank", lambda rank, report: rank(report)[1:]), "overlap", LOSS),
     "a voter leaves although a majority has not moved": _mutant(
