@@ -129,7 +129,7 @@ def test_recovery_uses_the_data_of_a_removed_voter(fleet: Fleet, tmp_path: Path)
     application = fleet.running[removed]
     token = use(application)
     await_replicas(fleet, removed, *others)
-    application.members.remove(removed, timeout=WITHIN_S)
+    fleet.connect(role="admin").members.remove(removed)
     eventually((fleet.directory / removed / "set-aside").exists, WITHIN_S)
     fleet.kill(*others)
     assert "set aside" in run(tmp_path, f"recover --connect {removed} --yes")

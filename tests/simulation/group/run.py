@@ -47,7 +47,7 @@ def play_sequence(sequence: Sequence, seed: int) -> Counter[str]:
         return world.counts
 
 
-def play_interrupted(winner: bool, call: int) -> str:
+def play_interrupted(winner: bool, call: int = 0) -> list[str]:
     """Play the same recovery each time. See ``succession.interrupted``."""
     with simulated(random.Random(0)) as world:
         return world.loop.run_until_complete(succession.interrupted(world, winner, call))

@@ -105,10 +105,10 @@ def _members_change(world: World) -> Callable[[], bool]:
     return lambda: latest() > before
 
 
-async def interrupted(world: World, winner: bool, call: int) -> str:
+async def interrupted(world: World, winner: bool, call: int) -> list[str]:
     """Cut all power in this disk call of the winner or of another voter, and move all machines once more.
 
-    Returns the call, or an empty string if the voter is in the new group before it gets that far.
+    The calls count from 1. Returns that voter's calls until then, or until it belongs to the new group.
     """
     await form(world)
     await fall_behind(world, world.rng.choice(world.voters()))
@@ -117,14 +117,15 @@ async def interrupted(world: World, winner: bool, call: int) -> str:
     await world.sleep(1.0)
     victim = _by_rank(world)[-1 if winner else 0]
     drive = victim.drive
-    crash_at = drive.crash_at = drive.calls + call
-    await world.reaches(lambda: victim.replica is None or victim.can_vote, RETURN_S, poll_s=0.005)
-    if victim.replica is not None:
-        return ""
+    before = drive.calls
+    drive.crash_at = before + call
+    await world.reaches(lambda: victim.replica is None or victim.saved.predecessors, RETURN_S, poll_s=0.005)
+    calls = drive.log[before:]
+    drive.crash_at = 0
     move_all(world)
     start(world.machines)
     await finish(world, reboots=2)
-    return drive.log[crash_at - 1]
+    return calls
 
 
 async def overlap(world: World) -> None:
@@ -175,7 +176,7 @@ async def rival(world: World) -> None:
         machine.crash()
     start([*others, copy])
     await world.sleep(STALL_S)
-    _separate(world, [best], [copy])
+    _separate(world, [best], [*others, copy])
     best.start()
     await world.sleep(STALL_S)
     _check_groups(world, 2)

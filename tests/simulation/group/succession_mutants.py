@@ -44,6 +44,11 @@ def _without_leases(backup: Backup, member: str, cluster_id: bytes) -> NewGroupS
     return inherited_state(replace(backup, state=pack(fields)), member, cluster_id)
 
 
+def _cut_after_snapshot(later: int) -> None:
+    renamed = [call.startswith("rename snapshot") for call in play_interrupted(True)]
+    play_interrupted(True, renamed.index(True) + 3 + later)
+
+
 MUTANTS = {
     "a majority of the data is enough": _mutant(_around("_without", _majority_suffices), "overlap", EXTRA_GROUP),
     "any data from a member's address counts": _mutant(
@@ -51,21 +56,23 @@ MUTANTS = {
         "reused-address",
         SAFETY + "(groups instead of|was granted)",
     ),
-    "any log can be the successor": _mutant(_around("_rank", lambda rank, report: rank(report)[1:]), "overlap", LOSS),
+    "any log can be the successor": _mutant(
+        _around("_rank", lambda rank, report: rank(report)[1:]), "overlap", LOSS, seed=1
+    ),
     "a voter leaves although a majority has not moved": _mutant(
         patched(succession, "_can_elect", lambda _: False), "moved-minority", POLICY + "a voter left"
     ),
     "the successor needs no votes": _mutant(
-        patched(succession, "_supporters", lambda _, holders: holders), "rival", EXTRA_GROUP
+        patched(succession, "_supporters", lambda _, holders: holders), "rival", EXTRA_GROUP, seed=2
     ),
     "a directory changes its vote freely": _mutant(
-        patched(succession, "_may_choose", lambda *_: True), "rival", EXTRA_GROUP
+        patched(succession, "_may_choose", lambda *_: True), "rival", EXTRA_GROUP, seed=2
     ),
     "a vote for a loser is final": _mutant(
         patched(succession, "_may_choose", lambda me, _: not me.successor), "rival", LIVENESS
     ),
     "the successor does not save that it has won": Mutant(
-        patched(Survivor, "_save_victory", lambda *_: None), partial(play_interrupted, True), LIVENESS, seed=25
+        patched(Survivor, "_save_victory", lambda *_: None), _cut_after_snapshot, LIVENESS
     ),
     "the members' old addresses are not asked": _mutant(
         patched(Survivor, "addresses", lambda _: []), "clone", EXTRA_GROUP
