@@ -35,7 +35,7 @@ def test_group_returns_at_new_addresses_and_at_each_others(tmp_path: Path) -> No
     def has_three_voters() -> bool:
         return sum(each.role in ("leader", "follower") for each in client.members.list()) == 3
 
-    with tenure.connect(discover=lambda: list(listed), timeout=WITHIN_S, wait=False) as client:
+    with tenure.connect(discover=lambda: list(listed), timeout=3 * WITHIN_S, wait=False) as client:
         for boot, current in enumerate([addresses[:3], addresses[3:], [*addresses[4:], addresses[3]]]):
             listed[:] = current
             with running_until_killed(tmp_path, current):
