@@ -38,6 +38,11 @@ def test_group_needs_no_operator_in_the_whole_year(tmp_path: Path) -> None:
 
 
 @pytest.mark.timeout(1800)
+def test_group_needs_no_operator_in_a_random_year(tmp_path: Path) -> None:
+    test_year.passes("bench.year", tmp_path, "--no-plot", "--seed=4", "--without-tenure")
+
+
+@pytest.mark.timeout(1800)
 def test_twelve_replicas_form_one_group_thirty_times_in_a_row(tmp_path: Path) -> None:
     test_year.passes("bench.year.forming", tmp_path, "--rounds=30")
 

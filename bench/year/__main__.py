@@ -1,4 +1,4 @@
-"""The command line of the benchmark, which causes the events in order, shows progress and reports the result."""
+"""The command line of the benchmark, which causes the events and reports the result."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import importlib.util
 import logging
 import sys
 from contextlib import closing
+from itertools import cycle, islice
 from pathlib import Path
 
 from bench.report import ROOT, argument_parser, print_line
@@ -14,11 +15,14 @@ from bench.year.application import WORKERS
 from bench.year.datacenter import Halted, datacenter, private_network
 from bench.year.deployment import VOTERS
 from bench.year.events import EVENTS
+from bench.year.random_year import RANDOM_EVENTS, draw_events
 from bench.year.shop import Shop
 from bench.year.trial import Trial
 
 MACHINES = 100
+ROUNDS = 2
 EVENT_LIST = "\n".join(f"  {name:19}{event.__doc__}" for name, event in EVENTS.items())
+RANDOM_LIST = "\n".join(f"  {name:19}{event.__doc__}" for name, event in RANDOM_EVENTS.items())
 DESCRIPTION = f"""\
 A year of operations, compressed: one managed Raft group lives through {MACHINES} machines without an operator.
 
@@ -28,8 +32,16 @@ latch, a leader group, a supervisor and a job. These events are repeated until e
 {EVENT_LIST}
 
 After each event, the same group must have {VOTERS} voters again, every leader must be working, and a new order must be
-shipped. No operator command is possible, because the group has no admin secret. The exit status is 0 if that always
-happened, no two leaders overlapped, all tokens rose, and no accepted run was lost. Otherwise the status is 1.
+shipped.
+
+With --seed, the following events happen in random order instead. None waits for the group to heal, except that a crash
+needs {VOTERS} running voters. At the end, the group must heal, and a rollout and the closing of idle voters are timed.
+
+{RANDOM_LIST}
+
+No operator command is possible, because the group has no admin secret. The exit status is 0 if the group needed none,
+no two leaders overlapped, all tokens rose, no accepted run was lost, and no replica lost its readiness. Otherwise the
+status is 1.
 """
 EPILOG = """\
 Requires root on Linux, the tools of `.ci/install-tools DIRECTORY faults`, and the packages gunicorn, matplotlib, pytest
@@ -37,6 +49,7 @@ and trustme. It only uses a network that it creates itself.
 
     python -m bench.year                              the whole year
     python -m bench.year reboot scale --keep logs     two events, and keep each machine's log
+    python -m bench.year --seed 4 --without-tenure    a random year that begins with introducing tenure
 """
 SHOWN_MAX = 5
 
@@ -44,37 +57,54 @@ SHOWN_MAX = 5
 def parse() -> argparse.Namespace:
     parser = argument_parser("bench.year", DESCRIPTION, EPILOG)
     add = parser.add_argument
-    add("events", nargs="*", metavar="EVENT", help="run only these events, once each")
+    add("events", nargs="*", metavar="EVENT", help="run only these events")
+    add("--seed", type=int, metavar="N", help="draw the events at random")
+    add("--rounds", type=int, default=ROUNDS, metavar="N", help=f"how often --seed draws each event (default {ROUNDS})")
+    add("--without-tenure", action="store_true", help="start without tenure, and introduce it in a rollout")
     add("--replace-after", type=float, default=3, metavar="S", help="the replicas' setting (default 3)")
     add("--plot", type=Path, default=ROOT / "build/year.png", metavar="FILE", help="default: build/year.png")
     add("--no-plot", dest="plot", action="store_const", const=None, help="do not draw the plot")
     add("--keep", type=Path, metavar="DIR", help="a new directory for the logs")
     options = parser.parse_args()
-    if unknown := set(options.events) - set(EVENTS):
-        parser.error(f"unknown event {min(unknown)!r}: choose from {', '.join(EVENTS)}")
+    known = list(EVENTS if options.seed is None else RANDOM_EVENTS)
+    if unknown := set(options.events) - set(known):
+        parser.error(f"unknown event {min(unknown)!r}: choose from {', '.join(known)}")
     if options.plot and importlib.util.find_spec("matplotlib") is None:
         parser.error("the plot needs matplotlib: install it, or pass --no-plot")
     return options
 
 
-def go_through(trial: Trial, chosen: list[str]) -> None:
+def scripted_year(trial: Trial, chosen: list[str]) -> None:
+    names = chosen or list(EVENTS)
+    for done, name in enumerate(cycle(names)):
+        if done >= len(names) and (chosen or len(trial.center.machines) >= MACHINES):
+            return
+        trial.live_through(name, EVENTS[name])
+
+
+def random_year(trial: Trial, chosen: list[str], seed: int, rounds: int) -> None:
+    names = chosen or list(RANDOM_EVENTS)
+    for name, event in islice(draw_events(seed, names), rounds * len(names)):
+        trial.live_through(name, event, heals=False)
+    trial.live_through("heal", Trial.return_to_three)
+    trial.live_through("timed-rollout", Trial.time_rollout)
+
+
+def go_through(trial: Trial, options: argparse.Namespace) -> None:
     """Raises Halted if the group does not recover from an event."""
-    machines, names = trial.center.machines, chosen or list(EVENTS)
-    trial.add(VOTERS)
-    with trial.watched():
-        trial.settle()
+    with trial.watched(), trial.probed():
         with trial.customers():
-            while (done := len(trial.periods)) < len(names) or (not chosen and len(machines) < MACHINES):
-                name = names[done % len(names)]
-                sys.stderr.write(f"[{done + 1:2}] {name:19}")
-                sys.stderr.flush()
-                period = trial.live_through(name, EVENTS[name])
-                print_line(
-                    f"{period.ended - period.began:5.1f} s, longest gap in grants "
-                    f"{trial.longest_gap(period.began):5.2f} s, {len(machines):3} machines so far",
-                    sys.stderr,
-                )
+            if options.without_tenure:
+                trial.live_through("introduce-tenure", Trial.introduce_tenure)
+            else:
+                trial.live_through("start", Trial.return_to_three)
+            if options.seed is None:
+                scripted_year(trial, options.events)
+            else:
+                random_year(trial, options.events, options.seed, options.rounds)
         trial.await_last_runs()
+        if options.seed is not None:
+            trial.live_through("timed-closing", Trial.time_closing, heals=False)
 
 
 def main() -> int:
@@ -88,7 +118,7 @@ def main() -> int:
         logging.basicConfig(filename=center.directory / "client.log", format="%(asctime)s %(message)s", level="INFO")
         trial = Trial(center, shop)
         try:
-            go_through(trial, options.events)
+            go_through(trial, options)
         except Halted as error:
             print_line("the run has stopped", sys.stderr)
             halts.append(str(error))
@@ -97,7 +127,9 @@ def main() -> int:
     harm = {"times that an operator was needed": halts, **harm}
     figures |= {name: len(cases) for name, cases in harm.items()}
     print_line("\n".join(f"  {name}: {number}" for name, number in figures.items()))
-    if options.plot and trial.periods:
+    for name, seconds in trial.timings.items():
+        print_line(f"  {name}: {seconds:.2f} s")
+    if options.plot and trial.grants:
         from bench.year.plot import draw
 
         draw(trial, options.plot)
@@ -105,7 +137,7 @@ def main() -> int:
     if wrong := [f"{name}: {case}" for name, cases in harm.items() for case in cases[:SHOWN_MAX]]:
         print_line("\n  ".join(["FAILED", *wrong]))
         return 1
-    print_line("PASSED. No operator command, no overlap, rising tokens and no lost run.")
+    print_line("PASSED. No operator command, no overlap, rising tokens, no lost run and no lost readiness.")
     return 0
 
 

@@ -38,12 +38,15 @@ POSTS = (
 )
 
 
+def record(*words: object) -> None:
+    append(Path(os.environ["SHOP_LEDGER"]), f"{socket.gethostname()}:{os.getpid()}", *words)
+
+
 class Worker:
     """The part of the application that runs in one gunicorn worker."""
 
     def __init__(self) -> None:
         settings = os.environ
-        self.record = partial(append, Path(settings["SHOP_LEDGER"]), f"{socket.gethostname()}:{os.getpid()}")
         self.services = ExitStack()
         self.coordinator = self.services.enter_context(
             join(
@@ -70,7 +73,6 @@ class Worker:
         )
         self.orders = job(self.coordinator, "orders", lease_time=LEASE_S, backoff=(0.2, 2))(self._fulfil)
         self.services.enter_context(self.orders)
-        self.record("started")
 
     def _compete(self, name: str, max_leaders: int) -> None:
         def lead(lease: Lease) -> None:
@@ -86,18 +88,21 @@ class Worker:
         # The clock is read first, so that a pause before the write cannot look like an overlap.
         now = time.monotonic()
         if lease.confidence != "lost":
-            self.record("held", lease.name, lease.slot, lease.token, now)
+            record("held", lease.name, lease.slot, lease.token, now)
 
     def _fulfil(self, run: Run, order: int) -> None:
-        run.step("charge", partial(self.record, "charged", order), key_ttl=3600)
+        run.step("charge", partial(record, "charged", order), key_ttl=3600)
         time.sleep(PACKING_S)
-        run.step("ship", partial(self.record, "shipped", order), key_ttl=3600)
+        run.step("ship", partial(record, "shipped", order), key_ttl=3600)
 
     def respond(self, path: str) -> tuple[str, str]:
         if path == "/ready":
             return ("200 OK" if self.coordinator.rollout_ready() else "503 Service Unavailable"), ""
         if path == "/cluster-id":
             return "200 OK", self.coordinator.status(timeout=1).cluster_id
+        if path.startswith("/slow/"):
+            time.sleep(float(path.removeprefix("/slow/")))
+            return "200 OK", ""
         order = int(path.removeprefix("/orders/"))
         self.orders.submit(f"order-{order}", order)
         return "200 OK", ""
@@ -106,9 +111,14 @@ class Worker:
 _workers: list[Worker] = []
 
 
+def _respond_without_tenure(path: str) -> tuple[str, str]:
+    return ("200 OK" if path == "/ready" else "404 Not Found"), ""
+
+
 def application(environ: dict[str, Any], start_response: Callable[..., object]) -> Iterable[bytes]:
+    respond = _workers[0].respond if _workers else _respond_without_tenure
     try:
-        status, body = _workers[0].respond(environ["PATH_INFO"])
+        status, body = respond(environ["PATH_INFO"])
     except (tenure.Unavailable, tenure.Indeterminate) as error:
         status, body = "503 Service Unavailable", str(error)
     start_response(status, [("Content-Length", str(len(body.encode())))])
@@ -127,9 +137,13 @@ graceful_timeout = timeout = 120
 
 def post_worker_init(_worker: object) -> None:
     logging.basicConfig(level=logging.INFO, format="%(asctime)s [%(process)d] %(levelname)s %(message)s")
-    _workers.append(Worker())
+    if os.environ["SHOP_USES_TENURE"] == "True":
+        _workers.append(Worker())
+    record("started")
 
 
 def worker_exit(_server: object, _worker: object) -> None:
     for worker in _workers:
+        began = time.monotonic()
         worker.services.close()
+        record("closed", time.monotonic() - began)

@@ -20,13 +20,13 @@ VIEW_INTERVAL_S = 0.1
 READINESS_INTERVAL_S = 0.2
 
 
-def request(machine: Machine, port: int, method: str, path: str, body: str = "") -> str | None:
-    """Return the body of the response, or None unless the status is 200."""
+def request(machine: Machine, port: int, method: str, path: str, body: str = "", status: int = 200) -> str | None:
+    """Return the body of the response, or None unless it has this status."""
     with closing(http.client.HTTPConnection(machine.address, port, timeout=REQUEST_TIMEOUT_S)) as connection:
         try:
             connection.request(method, path, body)
             response = connection.getresponse()
-            return response.read().decode() if response.status == http.client.OK else None
+            return response.read().decode() if response.status == status else None
         except (OSError, http.client.HTTPException):
             return None
 
@@ -112,7 +112,9 @@ class Deployment:
         return [(old, new - old) for (old, _), (new, _) in pairwise(self.grants) if new > since]
 
     def longest_gap(self, since: float) -> float:
-        return max(length for _, length in self.gaps(since))
+        """Return the longest of the ``gaps``, or the time since the last grant if that is longer."""
+        current = time.monotonic() - (self.grants[-1][0] if self.grants else since)
+        return max([current, *(length for _, length in self.gaps(since))])
 
     def await_view(self, condition: Callable[[View], object], what: str) -> View:
         """Return the first view from now on that meets the condition."""
@@ -171,6 +173,29 @@ class Deployment:
         machines = [self.start() for _ in range(number)]
         self.await_ready(*machines)
         return machines
+
+    def running(self) -> list[Machine]:
+        """Return the replicas that have not been told to stop, whether or not they are ready."""
+        return [machine for machine in self.center.machines if machine.state == "running"]
+
+    def admit_ready(self) -> None:
+        """Let the replicas serve that have become ready."""
+        self.serving = [each for each in self.running() if each in self.serving or self.service.is_ready(each)]
+
+    def have_running(self, number: int) -> None:
+        for _ in range(number - len(self.running())):
+            self.start()
+
+    def have_ready(self, number: int) -> None:
+        """Start replicas if fewer than this many are running, and wait until this many are ready."""
+        self.have_running(number)
+        while len(self.serving) < number:
+            self.await_ready(next(machine for machine in self.running() if machine not in self.serving))
+
+    def replace(self, machines: Sequence[Machine]) -> None:
+        """Tell these replicas to stop, and start as many new ones. This waits for neither."""
+        self.terminate(machines)
+        self.have_running(len(self.running()) + len(machines))
 
     def terminate(self, machines: Sequence[Machine]) -> None:
         self.serving = [machine for machine in self.serving if machine not in machines]

@@ -10,7 +10,7 @@ from contextlib import suppress
 from datetime import timedelta
 
 import tenure
-from bench.year.application import LEASE_S, WORKERS
+from bench.year.application import LEASE_S
 from bench.year.datacenter import Halted, children
 from bench.year.deployment import VOTERS
 from bench.year.trial import Trial
@@ -71,9 +71,8 @@ def reboot(trial: Trial) -> None:
         trial.terminate(machines)
         trial.await_stopped(machines)
     for machine in spares:
-        starts = trial.shop.ledger.read().starts[machine.name]
         trial.shop.boot(machine)
-        trial.await_workers(machine, starts + WORKERS)
+        trial.await_booted(machine)
     trial.center.let_pass(SPARES_ALONE_S)
     for machine in voters:
         trial.shop.boot(machine)
@@ -168,7 +167,7 @@ def renew_certificate(trial: Trial) -> None:
     expires_at = time.monotonic() + SHORT_CERTIFICATE.total_seconds()
     spares = [trial.start() for _ in range(VOTERS)]
     for machine in spares:
-        trial.await_workers(machine, WORKERS)
+        trial.await_booted(machine)
     trial.shop.issue_certificate()
     trial.await_ready(*spares)
     trial.center.let_pass(expires_at + 1 - time.monotonic())

@@ -32,6 +32,7 @@ class Ledger:
 
     Attributes:
         starts: how many workers each machine has started.
+        closing_s: the longest time that a worker of each machine took to close everything that uses tenure.
         terms: the terms for each lease name and slot.
         keys: the idempotency keys with which each step of each order was called.
     """
@@ -39,6 +40,7 @@ class Ledger:
     def __init__(self, file: Path) -> None:
         self.file = file
         self.starts: Counter[str] = Counter()
+        self.closing_s: defaultdict[str, float] = defaultdict(float)
         self.terms: defaultdict[tuple[str, int], dict[tuple[str, int], Term]] = defaultdict(dict)
         self.keys: dict[str, dict[int, list[str]]] = {"charged": {}, "shipped": {}}
         self._position = 0
@@ -53,6 +55,9 @@ class Ledger:
             match line.split():
                 case [worker, "started"]:
                     self.starts[worker.partition(":")[0]] += 1
+                case [worker, "closed", seconds]:
+                    machine = worker.partition(":")[0]
+                    self.closing_s[machine] = max(self.closing_s[machine], float(seconds))
                 case [worker, "held", name, slot, token, at]:
                     new = Term(worker, int(token), float(at), float(at))
                     self.terms[name, int(slot)].setdefault((worker, new.token), new).last = new.last

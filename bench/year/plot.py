@@ -50,7 +50,7 @@ def _draw_machines(plot: Any, trial: Trial, start: float) -> None:
 
 def _draw_counts(plot: Any, trial: Trial, start: float) -> None:
     times = [at - start for at, _ in trial.views]
-    running = [sum(machine.was_on(at) for machine in trial.center.machines) for at, _ in trial.views]
+    running = [sum(bool(machine.address_at(at)) for machine in trial.center.machines) for at, _ in trial.views]
     voting = [len(view.voters - view.missing) if view else 0 for _, view in trial.views]
     plot.step(times, running, where="post", color=GRAY, label="replicas")
     plot.step(times, voting, where="post", color=BLUE, label="voters in contact\n(0: no answer)")

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import tenure
 from bench.year import application
-from bench.year.application import HTTP_PORT, LEASE_S, RAFT_PORT
+from bench.year.application import HTTP_PORT, LEASE_S, RAFT_PORT, WORKERS
 from bench.year.datacenter import NAME, Machine
 from bench.year.deployment import REQUEST_TIMEOUT_S, Deployment, View, request
 from bench.year.ledger import Ledger
@@ -24,11 +24,21 @@ ZONES = 3
 CERTIFICATE_LIFETIME = timedelta(days=90)
 
 
+def zone_of(machine: Machine) -> str:
+    return f"zone-{machine.number % ZONES}"
+
+
 class Shop:
-    """All replicas share one certificate. They have no admin secret, so no operator command could be run."""
+    """All replicas share one certificate. They have no admin secret, so no operator command could be run.
+
+    Attributes:
+        uses_tenure: whether the release that machines boot from now on uses tenure.
+    """
 
     def __init__(self, directory: Path, replace_after_s: float) -> None:
         self.replace_after_s = replace_after_s
+        self.uses_tenure = True
+        self._starts_before_boot: dict[Machine, int] = {}
         self.ledger = Ledger(directory / "ledger")
         self._authority = Authority(directory)
         self._tls = Tls(str(directory / "tls.crt"), str(directory / "tls.key"), str(self._authority.ca))
@@ -49,7 +59,9 @@ class Shop:
         os.replace(new.key, self._tls.key)
 
     def boot(self, machine: Machine) -> None:
+        self._starts_before_boot[machine] = self.ledger.read().starts[machine.name]
         settings = {
+            "USES_TENURE": self.uses_tenure,
             "DISCOVER": DISCOVER,
             "PEER_SECRET": self._secrets["peer"],
             "CLIENT_SECRET": self._secrets["client"],
@@ -58,7 +70,7 @@ class Shop:
             "CA": self._tls.ca,
             "DATA": machine.mount_point / "tenure",
             "REPLACE_AFTER": self.replace_after_s,
-            "ZONE": f"zone-{machine.number % ZONES}",
+            "ZONE": zone_of(machine),
             "LEDGER": self.ledger.file,
         }
         machine.boot(
@@ -69,6 +81,16 @@ class Shop:
 
     def is_ready(self, machine: Machine) -> bool:
         return request(machine, HTTP_PORT, "GET", "/ready") is not None
+
+    def denies_readiness(self, machine: Machine) -> bool:
+        return request(machine, HTTP_PORT, "GET", "/ready", status=503) is not None
+
+    def has_booted(self, machine: Machine) -> bool:
+        return self.ledger.read().starts[machine.name] >= self._starts_before_boot[machine] + WORKERS
+
+    def keep_busy(self, machine: Machine, seconds: float) -> None:
+        """Send a web request that takes this long, and do not wait for its end."""
+        request(machine, HTTP_PORT, "GET", f"/slow/{seconds}")
 
     def cluster_ids(self, deployment: Deployment) -> set[str]:
         """Ask every serving replica which group it uses."""

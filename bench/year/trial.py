@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from itertools import count, pairwise
@@ -12,11 +13,13 @@ from itertools import count, pairwise
 import tenure
 from bench.report import print_line
 from bench.year.application import POSTS
-from bench.year.datacenter import Datacenter, Halted, Machine
-from bench.year.deployment import Deployment, repeating
-from bench.year.shop import Shop
+from bench.year.datacenter import PATIENCE_S, Datacenter, Halted, Machine
+from bench.year.deployment import VOTERS, Deployment, repeating
+from bench.year.shop import Shop, zone_of
 
 ORDER_INTERVAL_S = 0.2
+PROBE_INTERVAL_S = 0.25
+FIRST_RECORD = "first-record"
 
 
 @dataclass(frozen=True)
@@ -32,6 +35,7 @@ class Trial(Deployment):
     Attributes:
         accepted: the orders that a replica has confirmed.
         periods: the events so far.
+        timings: durations in seconds, which are reported but not judged.
     """
 
     def __init__(self, center: Datacenter, shop: Shop) -> None:
@@ -39,7 +43,20 @@ class Trial(Deployment):
         self.shop = shop
         self.accepted: list[int] = []
         self.periods: list[Period] = []
-        self._cluster_ids: set[str] = set()
+        self.timings: dict[str, float] = {}
+        self._unready: dict[Machine, str] = {}
+
+    @contextmanager
+    def probed(self) -> Iterator[None]:
+        """Keep calling the readiness probe of the serving replicas."""
+
+        def probe() -> None:
+            for machine in self.serving:
+                if machine in self.serving and self.shop.denies_readiness(machine) and machine in self.serving:
+                    self._unready.setdefault(machine, f"{machine.name} in event {len(self.periods) + 1}")
+
+        with repeating(probe, PROBE_INTERVAL_S):
+            yield
 
     @contextmanager
     def customers(self) -> Iterator[None]:
@@ -59,19 +76,86 @@ class Trial(Deployment):
             lambda: self.shop.ledger.read().starts[machine.name] >= starts, f"the workers of {machine.name} start"
         )
 
-    def live_through(self, name: str, event: Callable[[Trial], object]) -> Period:
-        """Cause the event, and wait until everything works again. Raises Halted if it does not."""
+    def await_booted(self, machine: Machine) -> None:
+        self.center.wait(lambda: self.shop.has_booted(machine), f"the workers of {machine.name} start")
+
+    def terminate(self, machines: Sequence[Machine]) -> None:
+        # gunicorn can miss a signal while it starts.
+        for machine in machines:
+            self.await_booted(machine)
+        super().terminate(machines)
+
+    def settle(self) -> list[Machine]:
+        """Also wait until no vote is due to move to another zone."""
+        settle = super().settle
+        voters: list[Machine] = []
+
+        def is_spread() -> bool:
+            voters[:] = settle()
+            votes = Counter(map(zone_of, voters))
+            return all(votes[zone_of(machine)] + 1 >= max(votes.values()) for machine in self.serving)
+
+        self.center.wait(is_spread, "the votes are spread over the zones")
+        return voters
+
+    def live_through(self, name: str, event: Callable[[Trial], object], *, heals: bool = True) -> None:
+        """Cause the event and, if it ``heals``, wait until everything works again. Raises Halted if it does not."""
+        sys.stderr.write(f"[{len(self.periods) + 1:2}] {time.strftime('%X')} {name:19}")
+        sys.stderr.flush()
         began = time.monotonic()
         try:
             event(self)
-            self.settle()
-            self._await_work()
-            self._cluster_ids |= self.shop.cluster_ids(self)
-            if len(self._cluster_ids) > 1:
-                raise Halted(f"there has been more than one group: {', '.join(self._cluster_ids)}")
+            if heals:
+                self._await_healing()
         finally:
             self.periods.append(Period(name, began, time.monotonic()))
-        return self.periods[-1]
+        print_line(
+            f"{time.monotonic() - began:5.1f} s, longest gap in grants {self.longest_gap(began):5.2f} s, "
+            f"{len(self.running())} running, {len(self.center.machines):3} machines so far",
+            sys.stderr,
+        )
+
+    def _await_healing(self) -> None:
+        self.settle()
+        self._await_work()
+        if len(found := self.shop.cluster_ids(self)) > 1:
+            raise Halted(f"there is more than one group: {', '.join(found)}")
+        # A recovery changes the cluster id, so a record shows that this is still the same group.
+        records = self.shop.client.records
+        try:
+            if not self.periods:
+                records.put(FIRST_RECORD, b"", timeout=PATIENCE_S)
+            elif records.get(FIRST_RECORD, timeout=PATIENCE_S) is None:
+                raise Halted("the group has lost its first record")
+        except tenure.CoordinationError as error:
+            raise Halted(str(error)) from error
+
+    def introduce_tenure(self) -> None:
+        self.shop.uses_tenure = False
+        self.add(VOTERS)
+        self.shop.uses_tenure = True
+        self.roll_out_new_first()
+
+    def return_to_three(self) -> None:
+        self.have_ready(VOTERS)
+        self.terminate([machine for machine in self.running() if machine not in self.serving[:VOTERS]])
+
+    def time_rollout(self) -> None:
+        began = time.monotonic()
+        self.roll_out_new_first()
+        self.settle()
+        self.timings["longest gap in a rollout of a healthy group"] = self.longest_gap(began)
+
+    def time_closing(self) -> None:
+        """Go from four replicas to one, by closing the Raft leader each time."""
+        self.add(1)
+        self.settle()
+        for case in ("beside a spare", "without a spare", "when the group shrinks"):
+            leader = self.center.last_at(self.await_view(lambda _: True, "the group has a leader").leader)
+            self.terminate([leader])
+            self.await_stopped([leader])
+            self.timings[f"closing an idle voter {case}"] = self.shop.ledger.read().closing_s[leader.name]
+        self.await_view(lambda _: True, "the last replica leads")
 
     def _await_work(self) -> None:
         since, earlier, ledger = time.monotonic(), len(self.accepted), self.shop.ledger
@@ -110,10 +194,11 @@ class Trial(Deployment):
             "locks granted": len(self.grants),
             "orders accepted": len(self.accepted),
         }
-        return figures, ledger.harm(self.accepted, [token for _, token in self.grants])
+        harm = ledger.harm(self.accepted, [token for _, token in self.grants])
+        return figures, {**harm, "replicas that lost their readiness": list(self._unready.values())}
 
     def votes(self, machine: Machine) -> Iterator[tuple[float, float, bool]]:
         """Yield the intervals in which the machine was seen voting, and whether it was the Raft leader."""
         for (at, view), (until, _) in pairwise(self.views):
-            if view and machine.address in view.voters - view.missing and machine.was_on(at):
-                yield at, until, view.leader == machine.address
+            if view and (address := machine.address_at(at)) in view.voters - view.missing:
+                yield at, until, view.leader == address
