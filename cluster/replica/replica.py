@@ -398,7 +398,11 @@ class Replica(NodeOwner):
             return True
         self._notice_resize()
         self.begin_drain(Departure.DONE)
-        return self.node is not None and self._drain.is_over(self.node, self._reason_to_stop(self.node))
+        if self.node is None or not self._drain.is_over(self.node, self._reason_to_stop(self.node)):
+            return False
+        # If this process has relied on a successor, that one must drain, even if it has begun to close since.
+        self.processes.publish(drained=self.is_closing)
+        return True
 
     def _reason_to_stop(self, node: Node) -> str:
         """Return why the node may stop now, or an empty string."""

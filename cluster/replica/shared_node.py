@@ -256,7 +256,6 @@ class SharedNode:
             self._phase = ProcessPhase.DRAINING
             self._drain_until = now + self.timeout_s
         if self.runner is not None and self.runner.is_drained():
-            self._publish(drained=not self.files.has_successor())
             return True
         if now >= self._drain_until + (CHILD_SLACK_S if self.runner is not None else 0.0):
             return True

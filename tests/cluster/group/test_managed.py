@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from concurrent.futures import Future
 
 import pytest
 
@@ -201,6 +202,27 @@ def test_process_that_leaves_a_sibling_behind_moves_no_vote(fleet: Fleet, caplog
     assert fleet.voters() == set(voters)
     assert "group.step" not in caplog.text
     fleet.close(voters[0])
+    assert fleet.voters() == {*voters[1:], spare}
+
+
+def test_successor_that_closes_just_as_it_is_relied_on_hands_the_vote_over(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    *voters, spare = fleet.form(4)
+    sibling = fleet.join(voters[0])
+    is_drained = Replica.is_drained
+    closing: list[Future[None]] = []
+
+    def close_sibling_afterwards(replica: Replica) -> bool:
+        drained = is_drained(replica)
+        if drained and not closing:
+            closing.append(fleet.pool.submit(sibling.close))
+            eventually(lambda: not replica.processes.has_successor(), WITHIN_S)
+        return drained
+
+    monkeypatch.setattr(Replica, "is_drained", close_sibling_afterwards)
+    fleet.close(voters[0])
+    closing[0].result(WITHIN_S)
     assert fleet.voters() == {*voters[1:], spare}
 
 
