@@ -29,7 +29,7 @@ class Wakeup:
             self._event.clear()
 
 
-class Streak:
+class Unchanged:
     """Measures for how long consecutive observations have been the same."""
 
     def __init__(self, env: Env) -> None:

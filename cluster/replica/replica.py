@@ -21,7 +21,7 @@ from tenure.cluster.net.metrics_page import MetricsPage
 from tenure.cluster.net.tls import Credentials
 from tenure.cluster.platform import machine
 from tenure.cluster.platform.ports import Connection, Env, Hello, Welcome
-from tenure.cluster.platform.wakeup import Streak, Wakeup, sleep
+from tenure.cluster.platform.wakeup import Unchanged, Wakeup, sleep
 from tenure.cluster.protocol.status import MemberStatus, NodeStatus, Report
 from tenure.cluster.replica import manager
 from tenure.cluster.replica.contact import LeaderContact
@@ -96,8 +96,8 @@ class Replica(NodeOwner):
         self._metrics_page = MetricsPage(env, self._metrics, lambda: processes.state.rollout_ready)
 
         self._sees = b""
-        self._same_decision = Streak(env)
-        self._no_group = Streak(env)
+        self._same_decision = Unchanged(env)
+        self._no_group = Unchanged(env)
         self._waiting: CoordinationError | None = None
         self._warn_at = inf
         self._voters_seen: int | None = None
