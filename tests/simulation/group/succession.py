@@ -214,6 +214,8 @@ async def isolated_clone(world: World) -> None:
     start(copies)
     await world.expect("the copies recover", lambda: all(each.saved.predecessors for each in copies), RETURN_S)
     if world.rng.random() < 0.5:
+        # A vote may have moved to another zone meanwhile.
+        voters = [each for each in originals if each.can_vote]
         originals = voters[:1]
         for machine in voters[1:]:
             machine.crash()
