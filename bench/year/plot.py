@@ -30,6 +30,9 @@ def draw(trial: Trial, file: Path) -> None:
         plot.legend(loc="upper left", bbox_to_anchor=(1, 1), frameon=False)
     names = plots[0].secondary_xaxis("top")
     middles = [(period.began + period.ended) / 2 - start for period in trial.periods]
+    for index in range(1, len(middles)):
+        # Keep the names of very short events apart.
+        middles[index] = max(middles[index], middles[index - 1] + (end - start) / 100)
     names.set_xticks(middles, [period.event for period in trial.periods], rotation=90, fontsize=8)
     plots[2].set(xlabel="seconds", xlim=(0, end - start))
     file.parent.mkdir(parents=True, exist_ok=True)
