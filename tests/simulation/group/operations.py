@@ -38,7 +38,7 @@ async def replacement(world: World) -> None:
     """A voter restarts and keeps its vote. Then a voter dies, and the best spare that can be reached replaces it."""
     rng, history, replace_after_s = world.rng, world.checks.history, world.config.replace_after_s
     await world.form(spares=rng.randint(0, 3))
-    await world.sleep(SETTLE_S)
+    await world.sleep(SETTLE_S + 1.0)
     world.require(len(history) == 1, "a vote was moved without a reason")
     if replace_after_s > 1:
         restarting = _follower(world)
@@ -49,11 +49,11 @@ async def replacement(world: World) -> None:
         world.require(len(history) == 1, "a voter was replaced before replace_after")
     dead = rng.choice(world.voters())
     world.destroy(dead)
-    zones = {voter.config.zone for voter in world.voters()}
-    ranked = sorted(world.spares(), key=lambda spare: (spare.config.zone in zones, -_age(spare)))
+    zones = [voter.config.zone for voter in world.voters()]
+    ranked = sorted(world.spares(), key=lambda spare: (zones.count(spare.config.zone), -_age(spare)))
     if not ranked:
         await world.sleep(replace_after_s + SETTLE_S + 1.0)
-        world.require(len(history) == 1, "a voter was removed without a replacement")
+        world.require(len(history[-1]) == max(3, len(history[0]) - 1), "the wrong number of voters remained")
         world.require(all(each.is_ready for each in world.machines), "a running replica became unready")
         ranked = [world.add()]
     within_s, listeners, hidden = replace_after_s + REDUNDANCY_S, world.network.listeners, {}
@@ -96,7 +96,7 @@ async def rollout(world: World) -> None:
 
     async def add(name: str = "") -> None:
         new = world.add(name)
-        await world.expect(f"{new} becomes ready", lambda: new.is_ready, HANDOVER_S + world.config.replace_after_s)
+        await world.expect(f"{new} becomes ready", lambda: new.is_rollout_ready, HANDOVER_S + world.config.replace_after_s)
         voting = sum(voter.can_vote for voter in world.voters())
         world.require(voting == world.config.voters, f"{new} was ready while a voter was missing")
 
@@ -124,7 +124,7 @@ async def scale_in(world: World) -> None:
     closing = world.spawn(_close(world, world.voters(), 25.0, spread_s=rng.choice([0.0, 0.3])))
     await world.sleep(3.0, 6.0)
     running = sum(voter.replica is not None for voter in world.voters())
-    world.require(running > voters // 2, "closing voters left the other replicas without a quorum")
+    world.require(running > len(world.voters()) // 2, "closing voters left the other replicas without a quorum")
     for _ in range(late):
         world.add()
     await asyncio.wait([closing, *slow])

@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import get_args
 
 from tenure.cluster.config import REPLACE_AFTER_S
+from tenure.core.errors import CoordinationError
 from tenure.health.check import find_problems
 from tests.simulation.group.clients import LEASE, Client
 from tests.simulation.group.controller import TICK_S, Controller, Pod, Release, Storage
@@ -120,11 +121,27 @@ def _new_admin(world: World) -> Client:
     return world.admin
 
 
-async def _require_advice(world: World, command: str) -> None:
+async def _advice(world: World) -> str:
+    return " ".join(problem.message for problem in await find_problems(_new_admin(world).aio))
+
+
+def _require_command(world: World, advice: str, command: str) -> None:
     """Check that the health check names this command, and no other that changes the group."""
-    advice = " ".join(problem.message for problem in await find_problems(_new_admin(world).aio))
     named = set(re.findall(r"tenure (recover|members \w+|snapshot restore)", advice))
     world.require(named == {command}, f"the health check does not name just 'tenure {command}'\n{advice}")
+
+
+async def _recover(world: World, case: Case) -> None:
+    """The group may do better than promised, and return by itself while the operator is at work."""
+    advice = await _advice(world)
+    if world.leader() is None:
+        _require_command(world, advice, "recover")
+        world.checks.majority_destroyed(world.nodes(world.machines))
+        try:
+            await recover(world)
+            world.note(f"needed a command: {case.value}")
+        except CoordinationError as error:
+            world.require(await world.reaches(world.leader, 1.0), f"the command did not help: {error}")
 
 
 async def _begin(world: World) -> Controller:
@@ -148,8 +165,10 @@ async def _begin(world: World) -> Controller:
         (only,) = controller.pods
         await world.sleep(5.0)
         world.require(not only.terminating, "the rollout stopped the only member of a static group")
-        await _require_advice(world, "members resize")
+        _require_command(world, await _advice(world), "members resize")
         await world.admin.aio.members.resize(world.config.voters, timeout=10.0)
+        # If it restarted without its data, this replica would form a group of its own, as single=True asks.
+        await world.expect("the rollout continues", lambda: only.terminating, RETURN_S)
     if first.kind != "without tenure" or rng.random() < 0.5:
         await world.expect("the first group forms", lambda: controller.promise.case is Case.RUNNING, RETURN_S)
         if rng.random() < 0.25:
@@ -182,10 +201,7 @@ async def _converge(world: World, controller: Controller) -> None:
         if case.is_promised:
             await world.expect(f"there is a leader, because {case.value}", world.leader, RETURN_S)
         else:
-            world.note(f"needed a command: {case.value}")
-            await _require_advice(world, "recover")
-            world.checks.majority_destroyed(world.nodes(world.machines))
-            await recover(world)
+            await _recover(world, case)
         await world.sleep(2 * TICK_S)
     world.require(works(), "the group keeps losing its leader")
 

@@ -169,13 +169,17 @@ class World(SimWorld):
             and not any(machine.replica is None or machine.replica.problem() for machine in self.machines)
         )
 
+    def _is_spread(self) -> bool:
+        zones = Counter(voter.config.zone for voter in self.voters())
+        return all(max(zones.values()) - zones[spare.config.zone] < 2 for spare in self.spares())
+
     async def settle(self, within_s: float = SETTLE_S) -> None:
         await self.expect("the group is whole and every replica is ready", self._is_settled, within_s)
 
     async def form(self, spares: int) -> None:
-        """Start a group without any faults, and then its clients."""
-        for _ in range(self.config.voters):
-            self.add()
+        """Start a group without any faults, and then its clients. No vote has to move for its zone."""
+        for zone in "xyzxy"[: self.config.voters]:
+            self.add(zone=zone)
         await self.settle(10.0)
         self.start_clients()
         for _ in range(spares):
@@ -197,7 +201,7 @@ class World(SimWorld):
         for machine in self.machines:
             machine.drive.trigger, machine.drive.crash_at = "", 0
             machine.start()
-        await self.settle()
+        await self.expect("the group is whole and spread", lambda: self._is_settled() and self._is_spread(), SETTLE_S)
         changes, grants = len(self.checks.history), self.counts["grants"]
         await self.sleep(self.config.replace_after_s + QUIET_S)
         await self.expect("a lease is granted", lambda: self.counts["grants"] > grants, SETTLE_S)
