@@ -98,13 +98,13 @@ async def _end_after(world: World, seconds: float) -> None:
     await world.finish()
 
 
-async def _briefly_disjoint(world: World) -> None:
+async def briefly_disjoint(world: World) -> None:
     _separate(world)
     _start(world.machines)
     await _end_after(world, 1.7)
 
 
-async def _disjoint(world: World) -> None:
+async def disjoint(world: World) -> None:
     """This is the one case in which two groups form. Both must then report it."""
     halves = _separate(world)
     _start(world.machines)
@@ -119,7 +119,7 @@ async def _disjoint(world: World) -> None:
     )
 
 
-async def _disjoint_with_cluster_id(world: World) -> None:
+async def disjoint_with_cluster_id(world: World) -> None:
     first, second = _separate(world)
     _start(first)
     await world.expect("a group forms", lambda: world.checks.groups, 10.0)
@@ -129,7 +129,7 @@ async def _disjoint_with_cluster_id(world: World) -> None:
     await _end_after(world, 4.5)
 
 
-async def _partitioned(world: World) -> None:
+async def partitioned(world: World) -> None:
     first, second = _separate(world)
     world.answer = lambda asker: world.names()
     for one, other in itertools.product(_names(first), _names(second)):
@@ -139,7 +139,7 @@ async def _partitioned(world: World) -> None:
     await _end_after(world, 12.0)
 
 
-async def _overlapping(world: World) -> None:
+async def overlapping(world: World) -> None:
     """Both sets list one more replica, which is too young to be a founder and which lists only itself."""
     _separate(world)
     _start(world.machines)
@@ -149,7 +149,7 @@ async def _overlapping(world: World) -> None:
     await _end_after(world, 4.5)
 
 
-async def _changing_sides(world: World) -> None:
+async def changing_sides(world: World) -> None:
     """A replica that has agreed to the first set is listed with the second one just as the group forms."""
     first, second = _separate(world)
     _start(first)
@@ -161,7 +161,7 @@ async def _changing_sides(world: World) -> None:
     await _end_after(world, 4.5)
 
 
-async def _too_few(world: World) -> None:
+async def too_few(world: World) -> None:
     """Discovery lists enough addresses, but two of them belong to the same replica."""
     for _ in range(world.config.voters - 1):
         world.add()
@@ -175,7 +175,7 @@ async def _too_few(world: World) -> None:
 async def misleading_discovery(world: World) -> None:
     """Discovery or the network tempts the replicas to form a second group, or one that is too small."""
     cases = (
-        _briefly_disjoint, _disjoint, _disjoint_with_cluster_id, _partitioned, _overlapping, _changing_sides, _too_few
+        briefly_disjoint, disjoint, disjoint_with_cluster_id, partitioned, overlapping, changing_sides, too_few
     )  # fmt: skip
     case = world.rng.choice(cases)
     world.note(case.__name__)

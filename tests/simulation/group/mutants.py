@@ -10,24 +10,30 @@ from math import inf
 from typing import Any
 from unittest import mock
 
-from tenure.cluster.replica.tracker import Tracker
-
 from tenure.cluster.group import forming, policy
 from tenure.cluster.group.policy import PolicyInput, VoterChange
 from tenure.cluster.raft.member_changes import MemberChanges
 from tenure.cluster.raft.members import JOINING
 from tenure.cluster.recovery import recover
-from tenure.cluster.replica import drain, manager, survivor, tracker
+from tenure.cluster.replica import manager, scout, survivor
+from tenure.cluster.replica import replica as lifecycle
+from tenure.cluster.replica.contact import LeaderContact
+from tenure.cluster.replica.directory import DataDirectory
+from tenure.cluster.replica.manager import Manager
 from tenure.cluster.replica.node import Node
 from tenure.cluster.replica.replica import Replica
 from tenure.cluster.server.server import Server
-from tests.simulation.group import succession_mutants
-from tests.simulation.group.run import play
+from tests.simulation.group import forming as starts
+from tests.simulation.group import sequences, succession_mutants
+from tests.simulation.group.run import PROFILES, Sequence, play_sequence
 from tests.simulation.mutant import LIVENESS, SAFETY, Mutant, Patch, patched, replaced
 
 POLICY = "Violation: policy: .*"
 SECOND_GROUP = SAFETY + "a second group formed"
 SMALL_GROUP = SAFETY + "wrong number of voters"
+STOPPED = LIVENESS + "the group goes on"
+STUCK = LIVENESS + "finish(es)? closing"
+TOO_EARLY = POLICY + "ready for the rollout"
 UNSETTLED = LIVENESS + "the group is whole"
 
 
@@ -45,8 +51,12 @@ def _reports(**changes: Any) -> Patch:
     return _result(Replica, "report", lambda report, _: report._replace(**changes))
 
 
-def _views(**changes: Any) -> Patch:
-    return _arguments(Tracker, "_accept", lambda own, view: (own, view._replace(**changes)))
+def _voters(**changes: Any) -> Patch:
+    return _result(Manager, "_voters", lambda voters, *_: [replace(voter, **changes) for voter in voters])
+
+
+def _always(owner: object, name: str, result: object) -> Patch:
+    return patched(owner, name, lambda *_: result)
 
 
 def _steps(change: Callable[[VoterChange | None, PolicyInput], VoterChange | None]) -> Patch:
@@ -57,8 +67,10 @@ def _without_steps(reason: str) -> Patch:
     return _steps(lambda step, _: None if step and reason in step.reason else step)
 
 
-def _mutant(patch: Patch, profile: str, expected: str, seed: int = 0) -> Mutant:
-    return Mutant(patch, partial(play, profile), expected, seed)
+def _mutant(patch: Patch, profile: str | Sequence, expected: str, seed: int = 0) -> Mutant:
+    return Mutant(
+        patch, partial(play_sequence, PROFILES[profile] if isinstance(profile, str) else profile), expected, seed
+    )
 
 
 # Forming.
@@ -73,55 +85,84 @@ def _skip_silent(me: Any, survey: Any) -> tuple[Any, ...]:
     return me, survey._replace(listed=[address for address in survey.listed if address in survey.reports])
 
 
-def _forget_group(_: None, replica: Replica) -> None:
-    if not replica.has_data:
-        replica.meta.save(cluster_id=b"", voters=0)
+def _forget_group(_: None, directory: DataDirectory, state: object) -> None:
+    if not directory.has_data:
+        directory.save(cluster_id=b"", voters=0)
 
 
-def _ignore_cluster_id(replica: Replica) -> tuple[Replica]:
-    replica.config = replace(replica.config, cluster_id=b"")
-    return (replica,)
-
-
-def _abandon_formed_group(_: None, own: Tracker, survey: object) -> None:
-    replica = own._replica
-    if replica.meta.joined and not replica.meta.cluster_id:
+def _abandon_formed_group(_: None, replica: Replica, why: object) -> None:
+    if replica.node is not None and replica.meta.joined and not replica.meta.cluster_id:
         replica.become_spare(voters=0)
+
+
+def _only_listed(me: Any, survey: Any) -> tuple[Any, ...]:
+    return me, survey._replace(reports={key: each for key, each in survey.reports.items() if key in survey.listed})
+
+
+async def _accepted(*_: object) -> bool:
+    return True
+
+
+@contextmanager
+def _leaderless_groups_adopted() -> Iterator[None]:
+    def all_led(survey: Any) -> Any:
+        return survey._replace(led={each.cluster_id: each.address for each in survey.reports.values()})
+
+    async def search(own: scout.Scout, me: str) -> Any:
+        return all_led(await original(own, me))
+
+    original = scout.Scout.search
+    with mock.patch.object(scout.Scout, "search", search), mock.patch.object(LeaderContact, "apply", _accepted):
+        yield
 
 
 FORMING = {
     "too few replicas form a group": _mutant(
         _arguments(forming, "_incomplete", lambda me, *rest: (me._replace(wanted_voters=2), *rest)),
-        "split",
+        starts.too_few,
         SMALL_GROUP,
     ),
     "a replica with two addresses counts twice": _mutant(
-        _arguments(forming, "_incomplete", _count_addresses), "split", SMALL_GROUP
+        _arguments(forming, "_incomplete", _count_addresses), starts.too_few, SMALL_GROUP
     ),
-    "silent addresses are skipped": _mutant(_arguments(forming, "decide", _skip_silent), "split", SECOND_GROUP, seed=1),
-    "replicas need not find the same set": _mutant(
-        patched(forming, "_digest", lambda _: b""), "split", SECOND_GROUP, seed=2
+    "silent addresses are skipped": _mutant(
+        _arguments(forming, "decide", _skip_silent), starts.partitioned, SECOND_GROUP
     ),
-    "a group forms without a delay": _mutant(patched(tracker, "FORM_AFTER_S", 0.0), "split", SECOND_GROUP, seed=5),
+    "replicas need not find the same set": _mutant(_always(forming, "_digest", b""), starts.overlapping, SECOND_GROUP),
+    "a group forms without a delay": _mutant(
+        patched(lifecycle, "FORM_AFTER_S", 0.0), starts.briefly_disjoint, SECOND_GROUP
+    ),
     "replicas found earlier are forgotten": _mutant(
-        patched(tracker, "REMEMBERED_MAX", 0), "split", SECOND_GROUP, seed=111
+        patched(scout, "REMEMBERED_MAX", 0), starts.changing_sides, SECOND_GROUP
     ),
-    "an attempt is never abandoned": _mutant(patched(tracker, "ABANDON_AFTER_S", inf), "founding", UNSETTLED, seed=2),
+    "only the latest answer is compared": _mutant(
+        _arguments(forming, "decide", _only_listed), sequences.eight_of_ten_are_listed, UNSETTLED
+    ),
+    "an attempt is never abandoned": _mutant(patched(lifecycle, "ABANDON_AFTER_S", inf), "founding", UNSETTLED, seed=2),
     "an attempt is not resumed": _mutant(_reports(founders=()), "founding", UNSETTLED, seed=1),
-    "a formed group is abandoned": _mutant(
-        _result(Tracker, "_consider", _abandon_formed_group), "founding", "Violation"
-    ),
+    "a formed group is abandoned": _mutant(_result(Replica, "_wait", _abandon_formed_group), "founding", "Violation"),
     "spares do not store the cluster id": _mutant(
-        _result(Replica, "_check_directory", _forget_group), "reboot", SECOND_GROUP, seed=4
+        _result(DataDirectory, "prepare", _forget_group), "reboot", SECOND_GROUP
     ),
     "cluster_id does not prevent forming": _mutant(
-        _arguments(Replica, "_check_directory", _ignore_cluster_id), "split", SECOND_GROUP, seed=4
+        _reports(wanted_id=b""), starts.disjoint_with_cluster_id, SECOND_GROUP
     ),
     "replicas stop looking": _mutant(
-        lambda: mock.patch.multiple(tracker, LOOK_AGAIN_S=1e6, LEADER_LOOK_S=1e6),
-        "split",
+        lambda: mock.patch.multiple(lifecycle, LOOK_AGAIN_S=1e6, LEADER_LOOK_S=1e6),
+        starts.disjoint,
         LIVENESS + "each group reports the other",
-        seed=13,
+    ),
+    "a group without a leader is adopted": _mutant(
+        _leaderless_groups_adopted, sequences.group_without_a_leader, POLICY + "stored the id"
+    ),
+    "a group that has ended is adopted": _mutant(
+        patched(LeaderContact, "apply", _accepted), sequences.newcomer_after_the_permission, POLICY + "had ended"
+    ),
+    "one of two groups is adopted": _mutant(
+        _arguments(forming, "_choose_group", lambda groups: (groups[:1],)), sequences.two_groups, POLICY + "chose one"
+    ),
+    "a second group is soon forgotten": _mutant(
+        patched(scout, "SECOND_GROUP_S", 0.9), sequences.two_groups, POLICY + "stopped reporting"
     ),
 }
 
@@ -130,23 +171,16 @@ FORMING = {
 
 
 def _offer_while_closing(offer: Any, _: Replica) -> Any:
-    return offer if offer.data_of else offer._replace(closing_s=-1.0)
-
-
-def _remove_dead(step: VoterChange | None, group: PolicyInput) -> VoterChange | None:
-    dead = [voter for voter in group.voters if (voter.silent_s or 0.0) > group.replace_after_s]
-    return step or (VoterChange("remove", dead[0].address, "") if dead else None)
+    return offer if offer.data_of else offer._replace(closing_s=None)
 
 
 def _spread_votes(step: VoterChange | None, group: PolicyInput) -> VoterChange | None:
-    zones = [voter.zone for voter in group.voters]
-    better = [spare for spare in group.spares if spare.zone not in zones]
-    return step or (VoterChange("add", better[0].address, "") if better and group.leading_s > policy.SETTLE_S else None)
+    is_due = group.spares and group.is_settled
+    return step or (VoterChange("add", group.spares[0].address, "") if is_due else None)
 
 
-def _set_aside_without_leader(_: None, own: Tracker, survey: object) -> None:
-    replica = own._replica
-    if replica.view is None and replica.has_data and replica.processes.state.ready:
+def _set_aside_without_leader(_: None, replica: Replica, why: object) -> None:
+    if replica.node and replica.view is None and replica.directory.has_data and replica.processes.state.ready:
         replica.become_spare()
 
 
@@ -154,27 +188,25 @@ def _in_newest_list(own: MemberChanges, name: str) -> bool:
     return name in own._members.names or own._members.others.get(name) == JOINING
 
 
-def _ignore_move(part: Any, replica: Replica) -> Any:
-    return replace(part, passive=False) if replica.meta.joined and replica.meta.standing == "active" else part
+def _ignore_move(original: Any) -> property:
+    return property(lambda own: original.fget(own) and not (own.is_placed and own.meta.standing == "active"))
 
 
 POLICIES = {
-    "a closing voter is not replaced": _mutant(_without_steps("is closing"), "rollout", LIVENESS + "finish closing"),
+    "a closing voter is not replaced": _mutant(_without_steps("is closing"), "rollout", STUCK),
     "a closing voter does not wait for its successor": _mutant(
-        patched(drain.NodeDrain, "_hands_over", lambda _: False), "rollout", POLICY + "without handing its vote", seed=2
+        _arguments(policy, "followers_may_stop", lambda group: (replace(group, spares=()),)),
+        "rollout",
+        POLICY + "without handing its vote",
+        seed=2,
     ),
     "a closing spare still offers to vote": _mutant(
-        _result(Replica, "offer", _offer_while_closing), "scale-in", POLICY + "a closing spare", seed=14
+        _result(Replica, "offer", _offer_while_closing), "scale-in", POLICY + "a closing spare"
     ),
     "votes move without a delay": _mutant(
-        patched(policy, "CLOSING_DELAY_S", 0.0), "reboot", POLICY + "a vote was moved", seed=4
+        patched(policy, "CLOSING_DELAY_S", 0.0), "reboot", POLICY + "a vote was moved"
     ),
-    "voters that are needed do not wait for a spare": _mutant(
-        _views(staying=0), "scale-in", POLICY + "without a quorum", seed=6
-    ),
-    "the drain counts nodes that do not vote": _mutant(
-        _arguments(drain, "_Announced", lambda link, votes, closing: (link, True, closing)), "drain", POLICY
-    ),
+    "members that do not vote count as staying": _mutant(_voters(silent_s=None, reported=True), "drain", POLICY),
     "a dead voter is not replaced": _mutant(_without_steps("is gone"), "replacement", LIVENESS + "is replaced"),
     "replace_after is ignored": _mutant(
         _arguments(policy, "next_step", lambda group: (replace(group, replace_after_s=0.0),)),
@@ -182,8 +214,8 @@ POLICIES = {
         POLICY + "before replace_after",
         seed=1,
     ),
-    "a voter is removed without a replacement": _mutant(
-        _steps(_remove_dead), "replacement", POLICY + "without a replacement", seed=3
+    "one of three voters is removed without a spare": _mutant(
+        patched(policy, "REDUNDANT_VOTERS", 2), "replacement", POLICY + "wrong number of voters"
     ),
     "a spare is added before the dead voter is removed": _mutant(
         _steps(lambda step, _: step and step._replace(replaces="")), "replacement", POLICY + "added before"
@@ -199,28 +231,136 @@ POLICIES = {
         POLICY + "the best spare",
         seed=4,
     ),
-    "a vote moves for its zone": _mutant(_steps(_spread_votes), "replacement", POLICY + "without a reason", seed=4),
+    "a vote moves although the zones are even": _mutant(
+        _steps(_spread_votes), "replacement", POLICY + "without a reason"
+    ),
     "the newest spare is preferred": _mutant(
         patched(policy, "_seniority", lambda each: (-each.started_at, each.address)),
         "replacement",
         POLICY + "the best spare",
     ),
     "a failed spare is chosen again": _mutant(
-        patched(manager, "PASS_OVER_S", 0.0), "replacement", LIVENESS + "is replaced", seed=6
+        patched(manager, "PASS_OVER_S", 0.0), "replacement", LIVENESS + "is replaced"
     ),
     "data is set aside after a timeout": _mutant(
-        _result(Tracker, "_consider", _set_aside_without_leader), "faults", SAFETY + "set its data aside"
+        _result(Replica, "_wait", _set_aside_without_leader), "faults", SAFETY + "set its data aside"
     ),
     "data is set aside before the removal is committed": _mutant(
         patched(MemberChanges, "involves", _in_newest_list), "faults", SAFETY + "set its data aside"
     ),
-    "a removed voter keeps its data": _mutant(_views(removed=False), "resize", UNSETTLED),
-    "data votes under a new address": _mutant(_result(Replica, "_choose_part", _ignore_move), "recovery", SAFETY),
+    "a removed voter keeps its data": _mutant(_always(Manager, "_is_removed", False), "resize", UNSETTLED),
+    "data votes under a new address": _mutant(replaced(DataDirectory, "is_passive", _ignore_move), "recovery", SAFETY),
     "a replica is ready during a replacement": _mutant(
-        _views(changing=False), "rollout", POLICY + "was ready while a voter was missing"
+        _always(Manager, "_is_changing", False), "rollout", POLICY + "was ready while a voter was missing"
     ),
     "a member is ready before it votes": _mutant(
         patched(Node, "problem", lambda _: None), "rollout", POLICY + "was ready"
+    ),
+}
+
+
+# Leaving, growing and spreading.
+
+
+def _leader_first(allowed: bool, own: Manager, address: str, offer: object, group: PolicyInput) -> bool:
+    return address == group.leader if group.all_close else allowed
+
+
+def _needs_its_leader(reason: str, replica: Replica, node: Node) -> str:
+    return reason if replica.view is not None else ""
+
+
+LEAVING = {
+    "a closing voter needs no permission": _mutant(
+        _always(Replica, "_reason_to_stop", "any"), sequences.scale_to_one_and_back, STOPPED
+    ),
+    "the group never shrinks": _mutant(_always(policy, "_shrink", None), sequences.scale_to_one_and_back, STUCK),
+    "the group shrinks at once": _mutant(
+        patched(policy, "SHRINK_AFTER_S", 0.01), sequences.stop_all, POLICY + "the members changed"
+    ),
+    "the group shrinks although a majority stays": _mutant(
+        _always(policy, "_are_enough", False), sequences.restart_keeps_the_vote, POLICY + "the members changed"
+    ),
+    "a closing voter is removed before a silent one": _mutant(
+        _result(
+            policy,
+            "_shrink",
+            lambda step, group: (
+                step and step._replace(address=max(group.followers, key=lambda voter: voter.responds).address)
+            ),
+        ),
+        sequences.silent_failure_then_close,
+        f"{STUCK}|{STOPPED}",
+    ),
+    "shrinking waits for a slow spare": _mutant(
+        _always(Manager, "_cancel_if_in_the_way", None), sequences.slow_spare, STUCK
+    ),
+    "a response from before the request counts": _mutant(
+        _voters(reported=True), sequences.silent_failure_then_close, STOPPED
+    ),
+    "three of five voters are enough": _mutant(
+        patched(policy, "_are_enough", lambda count, group: count > len(group.voters) // 2),
+        sequences.five_to_three_and_crash_at_once,
+        STOPPED,
+    ),
+    "a silent voter stays without a spare": _mutant(
+        _always(policy, "_remove_dead", None), sequences.five_to_three_then_crash, STOPPED
+    ),
+    "the leader does not stop last": _mutant(_result(Manager, "_may_stop", _leader_first), sequences.stop_all, STUCK),
+    "the permission ends with its leader": _mutant(
+        _result(Replica, "_reason_to_stop", _needs_its_leader), sequences.delete_all_with_a_slow_one, STUCK
+    ),
+    "a resized group stays static on its member": _mutant(
+        _always(Replica, "_notice_resize", None), sequences.static_group_grows, LIVENESS
+    ),
+    "votes are not spread": _mutant(_always(policy, "_spread", None), sequences.zone_fails_after_growth, STOPPED),
+    "a vote is spread to a new spare": _mutant(
+        _result(Replica, "offer", lambda offer, _: offer._replace(proven=True)),
+        sequences.zone_fails_after_growth,
+        POLICY + "had just started",
+    ),
+}
+
+
+# Readiness for a rollout.
+
+
+def _protection(change: Callable[[Any, Any], Any]) -> Patch:
+    """Change the survey from which a replica concludes that there is nothing to protect."""
+    return _arguments(forming, "has_nothing_to_protect", lambda me, survey: (me, change(me, survey)))
+
+
+def _follow_problem(_: None, replica: Replica, why: object) -> None:
+    replica.processes.publish(rollout_ready=replica.problem() is None)
+
+
+READINESS = {
+    "the first replica waits for a group": _mutant(
+        _always(forming, "has_nothing_to_protect", False),
+        sequences.silent_address_may_hide_a_group,
+        LIVENESS + "it is ready",
+    ),
+    "a timeout counts as a refusal": _mutant(
+        _protection(lambda me, survey: survey._replace(errors={})), sequences.silent_address_may_hide_a_group, TOO_EARLY
+    ),
+    "an unlisted replica is ready": _mutant(
+        _protection(lambda me, survey: survey._replace(reports={me.address: me})),
+        sequences.unlisted_replica_is_not_ready,
+        TOO_EARLY,
+    ),
+    "a group without a leader is not protected": _mutant(
+        _protection(lambda me, survey: survey._replace(reports={me.address: me})),
+        sequences.group_without_a_leader,
+        TOO_EARLY,
+    ),
+    "the group in cluster_id is not protected": _mutant(
+        _reports(wanted_id=b""), sequences.cluster_id_names_a_missing_group, TOO_EARLY
+    ),
+    "a static group is not protected": _mutant(
+        _result(Replica, "_wait", _follow_problem), sequences.static_group_grows, TOO_EARLY
+    ),
+    "readiness follows the state of the group": _mutant(
+        _result(Replica, "_wait", _follow_problem), "platform", POLICY + "lost its readiness", seed=1
     ),
 }
 
@@ -265,4 +405,4 @@ RECOVERY = {
     ),
 }
 
-MUTANTS = {**FORMING, **POLICIES, **RECOVERY, **succession_mutants.MUTANTS}
+MUTANTS = {**FORMING, **POLICIES, **LEAVING, **READINESS, **RECOVERY, **succession_mutants.MUTANTS}

@@ -96,7 +96,9 @@ async def rollout(world: World) -> None:
 
     async def add(name: str = "") -> None:
         new = world.add(name)
-        await world.expect(f"{new} becomes ready", lambda: new.is_rollout_ready, HANDOVER_S + world.config.replace_after_s)
+        await world.expect(
+            f"{new} becomes ready", lambda: new.is_rollout_ready, HANDOVER_S + world.config.replace_after_s
+        )
         voting = sum(voter.can_vote for voter in world.voters())
         world.require(voting == world.config.voters, f"{new} was ready while a voter was missing")
 
@@ -137,6 +139,7 @@ async def scale_in(world: World) -> None:
 
 async def drain(world: World) -> None:
     """A voter closes while another one, which has lost its disk, cannot reach the leader to catch up."""
+    world.config = replace(world.config, replace_after_s=30.0)
     await world.form(spares=0)
     await world.sleep(SETTLE_S)
     leader = world.leading_machine()
@@ -154,7 +157,8 @@ async def drain(world: World) -> None:
     world.require(not task.done(), f"{closing} stopped although the quorum needed it")
     world.network.heal()
     await world.expect(f"{closing} finishes closing", task.done, HANDOVER_S + 5.0)
-    await world.finish()
+    closing.start()
+    await world.settle()
 
 
 async def resize(world: World) -> None:

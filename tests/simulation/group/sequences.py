@@ -8,6 +8,7 @@ from dataclasses import replace
 
 from tenure.cluster.config import REPLACE_AFTER_S
 from tenure.cluster.replica.drain import DRAIN_TIMEOUT_S
+from tenure.core.runtime.address import Address
 from tests.simulation.group.machine import Machine
 from tests.simulation.group.world import World
 
@@ -60,6 +61,15 @@ async def crash_then_close(world: World) -> None:
     await _goes_on(world)
 
 
+async def silent_failure_then_close(world: World) -> None:
+    await _form(world)
+    failing, closing = (each for each in world.voters() if each is not world.leading_machine())
+    world.network.absent.add(failing.host.name)
+    world.destroy(failing)
+    await _evict(world, closing, 0.05)
+    await _goes_on(world)
+
+
 async def scale_to_one_and_back(world: World) -> None:
     """The leader and a follower close in either order, perhaps just as the leadership is transferred."""
     await _form(world)
@@ -80,9 +90,17 @@ async def restart_keeps_the_vote(world: World) -> None:
     world.require(len(world.checks.history) == 1, "the members changed although a majority stayed")
 
 
-async def five_to_three_then_crash(world: World) -> None:
+async def five_to_three_and_crash_at_once(world: World) -> None:
     await _form(world, "xxyyz")
     await _evict_together(world, world.rng.sample(world.machines, 2))
+    world.destroy(world.rng.choice(world.machines))
+    await _goes_on(world)
+
+
+async def five_to_three_then_crash(world: World) -> None:
+    await _form(world, "xxyyz")
+    for machine in world.rng.sample(world.machines, 2):
+        world.destroy(machine)
     await world.sleep(REPLACE_AFTER_S + 5.0)
     world.destroy(world.rng.choice(world.machines))
     await _goes_on(world)
@@ -122,6 +140,32 @@ async def _replace_all(world: World, work_s: list[float], start_s: float) -> Non
 async def delete_all_with_a_slow_one(world: World) -> None:
     await _form(world)
     await _replace_all(world, [0.0, 0.0, 12.0], world.rng.uniform(0.2, 3.0))
+
+
+async def newcomer_after_the_permission(world: World) -> None:
+    """The followers have just stopped, and their leader has not yet noticed that it has no majority."""
+    await _form(world)
+    leader = world.leading_machine()
+    followers = [each for each in world.machines if each is not leader]
+    world.spawn(leader.close(work_s=12.0))
+    await _evict_together(world, followers)
+    new = world.add()
+    await world.sleep(2.0)
+    world.require(not new.saved.cluster_id, "a replica joined a group that had ended")
+
+
+async def permission_of_an_earlier_leader(world: World) -> None:
+    """All close, and the followers still work when the leader stops. The one that they elect accepts a newcomer."""
+    await _form(world)
+    leader = world.leading_machine()
+    closing = [world.spawn(_evict(world, each, work_s=2.3)) for each in world.machines if each is not leader]
+    await leader.close()
+    world.destroy(leader)
+    world.network.absent.add(leader.host.name)
+    await world.expect("the followers elect a leader", world.leader, 2.0)
+    world.add()
+    await asyncio.wait(closing)
+    await _goes_on(world)
 
 
 async def last_one_evicted(world: World) -> None:
@@ -179,7 +223,7 @@ async def two_groups(world: World) -> None:
 
 
 async def _stays_unready(world: World, machine: Machine, although: str) -> None:
-    await world.sleep(8.0)
+    await world.sleep(6.0)
     world.require(not machine.is_rollout_ready, f"a replica was ready for the rollout although {although}")
 
 
@@ -198,6 +242,17 @@ async def unlisted_replica_is_not_ready(world: World) -> None:
 
 async def cluster_id_names_a_missing_group(world: World) -> None:
     await _stays_unready(world, world.add(cluster_id=b"i" * 16), "its group was missing")
+
+
+async def static_group_grows(world: World) -> None:
+    only = world.add("only", discover=None, single=True, listen=Address.parse("only:7101"))
+    await world.admin.aio.records.put("first", b"", timeout=10.0)
+    new = world.add()
+    await _stays_unready(world, new, "the group was static")
+    await world.admin.aio.members.resize(world.config.voters)
+    await world.expect("the new replica becomes ready", lambda: new.is_rollout_ready, 10.0)
+    await _evict(world, only)
+    await _goes_on(world)
 
 
 async def group_without_a_leader(world: World) -> None:

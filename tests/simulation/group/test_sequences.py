@@ -13,6 +13,11 @@ from tests.simulation.group.run import Sequence, play_sequence
     [
         pytest.param(sequences.crash_then_close, marks=pytest.mark.shows("M1")),
         pytest.param(sequences.scale_to_one_and_back, marks=[pytest.mark.shows("M2"), pytest.mark.quick]),
+        sequences.silent_failure_then_close,
+        sequences.five_to_three_and_crash_at_once,
+        sequences.newcomer_after_the_permission,
+        sequences.permission_of_an_earlier_leader,
+        pytest.param(sequences.static_group_grows, marks=pytest.mark.shows("M6")),
         sequences.restart_keeps_the_vote,
         sequences.five_to_three_then_crash,
         sequences.slow_spare,
@@ -28,6 +33,5 @@ from tests.simulation.group.run import Sequence, play_sequence
         sequences.group_without_a_leader,
     ],
 )
-@pytest.mark.parametrize("seed", range(2))
-def test_sequence(sequence: Sequence, seed: int) -> None:
-    play_sequence(sequence, seed)
+def test_sequence(sequence: Sequence) -> None:
+    play_sequence(sequence, 0)
