@@ -413,8 +413,9 @@ class Replica(NodeOwner):
             return self._static_drain.reason_to_stop(node, closing=self.is_closing)
         if not self.is_closing:
             return "has_successor"
-        # The permission remains valid without the leader that gave it.
-        if (last := self._contact.last_view) is not None and last.may_stop:
+        # The permission remains valid without the leader that gave it, but a later leader may count on this voter.
+        last = self._contact.last_view
+        if last is not None and last.may_stop and (last.status.term >= node.raft.term or not node.leader()):
             return "permitted"
         votes = self.directory.phase in (ReplicaPhase.FOUNDING, ReplicaPhase.VOTER)
         return "" if votes or self.view is not None else "not_voting"
