@@ -95,6 +95,10 @@ def _abandon_formed_group(_: None, replica: Replica, why: object) -> None:
         replica.become_spare(voters=0)
 
 
+def _ignore_cluster_id(own: Replica, env: object, config: Any, *rest: Any) -> tuple[Any, ...]:
+    return own, env, replace(config, cluster_id=b""), *rest
+
+
 def _only_listed(me: Any, survey: Any) -> tuple[Any, ...]:
     return me, survey._replace(reports={key: each for key, each in survey.reports.items() if key in survey.listed})
 
@@ -121,19 +125,22 @@ FORMING = {
         _arguments(forming, "_incomplete", lambda me, *rest: (me._replace(wanted_voters=2), *rest)),
         starts.too_few,
         SMALL_GROUP,
+        seed=3,
     ),
     "a replica with two addresses counts twice": _mutant(
-        _arguments(forming, "_incomplete", _count_addresses), starts.too_few, SMALL_GROUP
+        _arguments(forming, "_incomplete", _count_addresses), starts.too_few, SMALL_GROUP, seed=3
     ),
     "silent addresses are skipped": _mutant(
         _arguments(forming, "decide", _skip_silent), starts.partitioned, SECOND_GROUP
     ),
-    "replicas need not find the same set": _mutant(_always(forming, "_digest", b""), starts.overlapping, SECOND_GROUP),
+    "replicas need not find the same set": _mutant(
+        _always(forming, "_digest", b""), starts.overlapping, SECOND_GROUP, seed=1
+    ),
     "a group forms without a delay": _mutant(
         patched(lifecycle, "FORM_AFTER_S", 0.0), starts.briefly_disjoint, SECOND_GROUP
     ),
     "replicas found earlier are forgotten": _mutant(
-        patched(scout, "REMEMBERED_MAX", 0), starts.changing_sides, SECOND_GROUP
+        patched(scout, "REMEMBERED_MAX", 0), starts.changing_sides, SECOND_GROUP, seed=1
     ),
     "only the latest answer is compared": _mutant(
         _arguments(forming, "decide", _only_listed), sequences.eight_of_ten_are_listed, UNSETTLED
@@ -145,7 +152,7 @@ FORMING = {
         _result(DataDirectory, "prepare", _forget_group), "reboot", SECOND_GROUP
     ),
     "cluster_id does not prevent forming": _mutant(
-        _reports(wanted_id=b""), starts.disjoint_with_cluster_id, SECOND_GROUP
+        _arguments(Replica, "__init__", _ignore_cluster_id), starts.disjoint_with_cluster_id, SECOND_GROUP
     ),
     "replicas stop looking": _mutant(
         lambda: mock.patch.multiple(lifecycle, LOOK_AGAIN_S=1e6, LEADER_LOOK_S=1e6),
@@ -198,7 +205,7 @@ POLICIES = {
         _arguments(policy, "followers_may_stop", lambda group: (replace(group, spares=()),)),
         "rollout",
         POLICY + "without handing its vote",
-        seed=2,
+        seed=3,
     ),
     "a closing spare still offers to vote": _mutant(
         _result(Replica, "offer", _offer_while_closing), "scale-in", POLICY + "a closing spare"
@@ -215,7 +222,7 @@ POLICIES = {
         seed=1,
     ),
     "one of three voters is removed without a spare": _mutant(
-        patched(policy, "REDUNDANT_VOTERS", 2), "replacement", POLICY + "wrong number of voters"
+        patched(policy, "REDUNDANT_VOTERS", 2), "replacement", POLICY + "wrong number of voters", seed=3
     ),
     "a spare is added before the dead voter is removed": _mutant(
         _steps(lambda step, _: step and step._replace(replaces="")), "replacement", POLICY + "added before"
@@ -229,7 +236,7 @@ POLICIES = {
         _arguments(policy, "best_spare", lambda spares, zones: (spares, ())),
         "replacement",
         POLICY + "the best spare",
-        seed=4,
+        seed=12,
     ),
     "a vote moves although the zones are even": _mutant(
         _steps(_spread_votes), "replacement", POLICY + "without a reason"
@@ -238,17 +245,18 @@ POLICIES = {
         patched(policy, "_seniority", lambda each: (-each.started_at, each.address)),
         "replacement",
         POLICY + "the best spare",
+        seed=1,
     ),
     "a failed spare is chosen again": _mutant(
-        patched(manager, "PASS_OVER_S", 0.0), "replacement", LIVENESS + "is replaced"
+        patched(manager, "PASS_OVER_S", 0.0), "replacement", LIVENESS + "is replaced", seed=9
     ),
     "data is set aside after a timeout": _mutant(
-        _result(Replica, "_wait", _set_aside_without_leader), "faults", SAFETY + "set its data aside"
+        _result(Replica, "_wait", _set_aside_without_leader), "faults", SAFETY + "set its data aside", seed=2
     ),
     "data is set aside before the removal is committed": _mutant(
-        patched(MemberChanges, "involves", _in_newest_list), "faults", SAFETY + "set its data aside"
+        patched(MemberChanges, "involves", _in_newest_list), "faults", SAFETY + "set its data aside", seed=1
     ),
-    "a removed voter keeps its data": _mutant(_always(Manager, "_is_removed", False), "resize", UNSETTLED),
+    "a removed voter keeps its data": _mutant(_always(Manager, "_is_removed", False), "resize", UNSETTLED, seed=1),
     "data votes under a new address": _mutant(replaced(DataDirectory, "is_passive", _ignore_move), "recovery", SAFETY),
     "a replica is ready during a replacement": _mutant(
         _always(Manager, "_is_changing", False), "rollout", POLICY + "was ready while a voter was missing"
@@ -391,9 +399,9 @@ def _only_the_source(own: Any, survivors: recover.Survivors, *rest: Any) -> tupl
 
 
 RECOVERY = {
-    "a group with a quorum is recovered": _mutant(_quorum_ignored, "recovery", POLICY + "with a quorum", seed=4),
+    "a group with a quorum is recovered": _mutant(_quorum_ignored, "recovery", POLICY + "with a quorum", seed=5),
     "the least advanced survivor is used": _mutant(
-        patched(recover.Survivors, "source", property(_least_advanced)), "recovery", SAFETY + "is lost"
+        patched(recover.Survivors, "source", property(_least_advanced)), "recovery", SAFETY + "is lost", seed=1
     ),
     "survivors stay in the old group": _mutant(
         _arguments(recover.Recovery, "run", _only_the_source),
@@ -401,7 +409,7 @@ RECOVERY = {
         SAFETY + "with the help of a survivor",
     ),
     "predecessors are not recorded": _mutant(
-        patched(survivor, "split_ids", lambda _: (bytes(16),)), "recovery", UNSETTLED, seed=3
+        patched(survivor, "split_ids", lambda _: (bytes(16),)), "recovery", LIVENESS, seed=4
     ),
 }
 

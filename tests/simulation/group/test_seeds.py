@@ -10,7 +10,7 @@ from tests.support.seeds import seed_factor, seeds
 
 
 @pytest.mark.quick
-@pytest.mark.parametrize("profile", ["forming", "faults", "rollout", "recovery"])
+@pytest.mark.parametrize("profile", ["forming", "faults", "platform", "recovery"])
 def test_fixed_seed(profile: str) -> None:
     assert run_seeds("group", profile, [0])["grants"] > 0
 
