@@ -12,9 +12,10 @@ class Offer(NamedTuple):
 
     Attributes:
         cluster_id: empty if a new replica asks to be accepted.
-        proven: the replica has been running for ``replace_after``.
+        running_s: how long the replica has been running, in whole seconds, until that reaches ``replace_after``.
         closing_s: how long it has been closing, or None.
         done: it has finished its work, and asks for permission to stop.
+        restarts: it is closing only because its next process cannot take over its data.
         data_of: the address under which it got its Raft data, or empty if it has none.
         unreached: the members to which its node is not connected.
 
@@ -24,9 +25,10 @@ class Offer(NamedTuple):
     cluster_id: bytes = b""
     zone: str = ""
     started_at: float = 0.0
-    proven: bool = False
+    running_s: float = 0.0
     closing_s: float | None = None
     done: bool = False
+    restarts: bool = False
     data_of: str = ""
     passive: bool = False
     unreached: tuple[str, ...] = ()

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final, Literal, NamedTuple
 
 CLOSING_DELAY_S: Final = 1.0
@@ -23,6 +23,12 @@ HEARD_S: Final = 1.0
 SETTLE_S: Final = 2.0
 """A new leader gives up on no replica for this long, because busy nodes look dead."""
 
+PAUSE_MAX_S: Final = 10.0
+"""A replica that falls silent without closing may be paused or restarting, so it counts as staying for this long."""
+
+PROBATION_S: Final = 10.0
+"""The crash of a second voter ends the group, so a lone spare first runs this long, or for ``replace_after``."""
+
 REDUNDANT_VOTERS: Final = 3
 """The fewest voters that survive a crash."""
 
@@ -32,13 +38,13 @@ class Spare(NamedTuple):
 
     Attributes:
         started_at: in seconds since the Unix epoch.
-        proven: it has been running for ``replace_after``.
+        running_s: how long it has been running.
     """
 
     address: str
     zone: str = ""
     started_at: float = 0.0
-    proven: bool = False
+    running_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +55,7 @@ class Voter:
         silent_s: how long it has not acknowledged the log as a voter, or None while it keeps up.
         closing_s: how long it has been closing, or None if it is not.
         done: it is closing and has finished its work, so it asks for permission to stop.
+        restarts: it is closing, but another process of its replica will start again without the data.
         evicted: an operator has asked to replace it.
         reported: it has a current offer, and has responded since a replica last asked for permission to stop.
         can_lead: it has told this leader that it is connected to all responsive members.
@@ -61,6 +68,7 @@ class Voter:
     silent_s: float | None = None
     closing_s: float | None = None
     done: bool = False
+    restarts: bool = False
     evicted: bool = False
     reported: bool = True
     can_lead: bool = True
@@ -90,7 +98,7 @@ class PolicyInput:
     Attributes:
         leading_s: how long ``leader`` has been the Raft leader without being paused.
         target: the number of voters that the group should have.
-        others_stay: some replica has recently said that it is not closing, whether or not it can vote yet.
+        others_stay: some replica has said within ``PAUSE_MAX_S`` that it is not closing, even if it cannot vote yet.
     """
 
     voters: Sequence[Voter]
@@ -115,7 +123,8 @@ class PolicyInput:
 
     @property
     def all_close(self) -> bool:
-        return self.is_settled and not self.others_stay and not self.staying
+        voter_stays = any(voter.closing_s is None and (voter.silent_s or 0.0) < PAUSE_MAX_S for voter in self.voters)
+        return self.is_settled and not self.others_stay and not voter_stays
 
 
 class VoterChange(NamedTuple):
@@ -182,6 +191,8 @@ def _add_spare(group: PolicyInput) -> VoterChange | None:
         return VoterChange("add", spare.address, f"{dead[0].address} is gone", replaces=dead[0].address)
     if leaving := [voter for voter in group.voters if voter.is_leaving]:
         return VoterChange("add", spare.address, f"{leaving[0].address} is closing")
+    if len(group.voters) == len(group.spares) == 1 and spare.running_s < min(PROBATION_S, group.replace_after_s):
+        return None
     return VoterChange("add", spare.address, "too few voters") if len(group.voters) < group.target else None
 
 
@@ -197,7 +208,7 @@ def _remove_dead(group: PolicyInput) -> VoterChange | None:
 def _spread(group: PolicyInput) -> VoterChange | None:
     """Add a voter in a zone that has too few. The surplus is then removed from the fullest zone."""
     zones = [voter.zone for voter in group.staying if voter.reported]
-    spare = best_spare([spare for spare in group.spares if spare.proven], zones)
+    spare = best_spare([spare for spare in group.spares if spare.running_s >= group.replace_after_s], zones)
     if spare is None or not group.is_settled or len(zones) < group.target:
         return None
     if max(map(zones.count, zones)) - zones.count(spare.zone) < 2:
@@ -215,6 +226,15 @@ def _dead(group: PolicyInput) -> list[Voter]:
 
 
 # Letting closing voters stop.
+
+
+def taking_turns(voters: Sequence[Voter], leader: str) -> Sequence[Voter]:
+    """If no voter stays, treat one of those that restart as staying, so that it keeps the data for the others."""
+    restarting = [voter for voter in voters if voter.restarts and voter.responds]
+    if not restarting or any(voter.is_staying for voter in voters):
+        return voters
+    last = max(restarting, key=lambda voter: voter.address == leader)
+    return [replace(voter, closing_s=None, done=False) if voter is last else voter for voter in voters]
 
 
 def _are_enough(count: int, group: PolicyInput) -> bool:

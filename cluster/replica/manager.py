@@ -53,10 +53,10 @@ class _Offered:
     respond: Responder | None
 
     def is_recent(self, now: float) -> bool:
-        return now - self.received_at < OFFER_EXPIRY_S
+        return now - self.received_at < policy.PAUSE_MAX_S
 
     def is_current(self, now: float) -> bool:
-        return self.connection.reason is None and self.is_recent(now)
+        return self.connection.reason is None and now - self.received_at < OFFER_EXPIRY_S
 
 
 @dataclass(slots=True)
@@ -113,7 +113,11 @@ class Manager:
         if offer.done and not (before is not None and before.offer.done):
             self._asked_at = self._env.clock()
         self._offers[address] = _Offered(offer, connection, self._env.clock(), respond)
-        self._review_within(REVIEW_S if before is not None and before.offer == offer else REVIEW_SOON_S)
+        self._review_within(
+            REVIEW_S
+            if before is not None and before.offer._replace(running_s=offer.running_s) == offer
+            else REVIEW_SOON_S
+        )
 
     def list_replicas(self, connection: Connection, operation: list[Any], respond: Responder) -> None:
         status, now = self._server.status(), self._env.clock()
@@ -187,13 +191,12 @@ class Manager:
         current = {address: each.offer for address, each in self._offers.items() if each.is_current(now)}
         available = self._available(status, current)
         group = PolicyInput(
-            voters=self._voters(status, members, current, now),
+            voters=policy.taking_turns(self._voters(status, members, current, now), self._raft.node_id),
             spares=self._without_failed(self._spares(available), now),
             leader=self._raft.node_id,
             leading_s=now - self._began,
             target=status.voters,
             replace_after_s=self._replace_after_s,
-            # A replica has no connection for a moment while another of its processes takes over.
             others_stay=any(each.is_recent(now) and each.offer.closing_s is None for each in self._offers.values()),
         )
         if group.target:
@@ -224,7 +227,7 @@ class Manager:
 
     def _spares(self, available: dict[str, Offer]) -> list[Spare]:
         return [
-            Spare(address, offer.zone, offer.started_at, offer.proven)
+            Spare(address, offer.zone, offer.started_at, offer.running_s)
             for address, offer in available.items()
             if offer.cluster_id and not offer.data_of and not offer.passive
         ]
@@ -252,6 +255,7 @@ class Manager:
                 silent_s=silent.get(address),
                 closing_s=None if offer.closing_s is None else offer.closing_s + age_s,
                 done=offer.done,
+                restarts=offer.restarts,
                 evicted=address in self._evictions,
                 reported=address in current and has_responded,
                 can_lead=address in current and is_connected,

@@ -312,9 +312,10 @@ class Replica(NodeOwner):
             cluster_id=self.meta.cluster_id,
             zone=self._zone,
             started_at=started_at,
-            proven=self.env.wall() - started_at >= self.config.replace_after_s,
+            running_s=min((self.env.wall() - started_at) // 1, self.config.replace_after_s),
             closing_s=self._drain.closing_s,
             done=self._drain.departure is Departure.DONE,
+            restarts=self.is_closing and self.processes.has_successor(),
             data_of=(self.meta.address or self.address) if holds_data else "",
             passive=self.directory.is_passive,
             unreached=() if view is None else tuple(member for member in view.members if member not in connected),
@@ -336,6 +337,8 @@ class Replica(NodeOwner):
         was_client = group.voters and not self.meta.voters and not self.directory.has_data
         if is_removed or was_client:
             self.become_spare(cluster_id=bytes.fromhex(group.cluster_id), voters=group.voters)
+        elif group.voters and self.meta.voters not in (0, group.voters):
+            self.update(voters=group.voters)
 
     def _log_difference(self, view: GroupView) -> None:
         counts = (view.status.voters, self.report().wanted_voters)

@@ -76,7 +76,7 @@ class Meta:
         no_vote_through: the node must not vote in this term or any earlier one.
         member_since: the index of the applied log entry that made this node a member, or 0 if there is none.
         address: in a managed group, the address under which this node took part. The data is valid for no other.
-        voters: the number of voters that the group had when this node first met it, or 0 for a static group.
+        voters: the number of voters that the group last wanted, or 0 for a static group.
         predecessors: the cluster ids of the groups from which this one was recovered, oldest first.
         standing: ``"left"`` if the node keeps its data only for a recovery, and must never vote with it again.
             ``"discarded"`` if the data is to be set aside when the directory is next opened.

@@ -10,6 +10,8 @@ import pytest
 from tenure.cluster.group.policy import (
     CLOSING_DELAY_S,
     HEARD_S,
+    PAUSE_MAX_S,
+    PROBATION_S,
     SETTLE_S,
     SHRINK_AFTER_S,
     PolicyInput,
@@ -31,7 +33,7 @@ SILENT = {"silent_s": 1.0}
 UNCONNECTED = {"can_lead": False}
 DEAD = {"silent_s": REPLACE_AFTER_S}
 S, T = Spare("s", "zone-s", 100.0), Spare("t", "zone-t", 101.0)
-PROVEN = S._replace(proven=True)
+PROVEN = S._replace(running_s=REPLACE_AFTER_S)
 
 
 def group(
@@ -91,6 +93,10 @@ CASES = {
     "too many, and the closing one is needed": (group("abcde", b=CLOSING, c=SILENT, d=SILENT), "remove d"),
     # The number of voters is wrong.
     "too few": (group("ab"), "add s"),
+    "one, and a new spare": (group("a", spares=(S._replace(running_s=PROBATION_S - 0.01),)), None),
+    "one, and a spare that has lasted": (group("a", spares=(S._replace(running_s=PROBATION_S),)), "add s"),
+    "one, and two new spares": (group("a"), "add s"),
+    "one that closes, and a new spare": (group("a", a=CLOSING, spares=(S,)), "add s"),
     "too few, without a spare": (group(target=5, spares=()), None),
     "too many": (group("abcde"), "remove e"),
     "too many, right after an election": (group("abcde", leading_s=0), None),
@@ -134,6 +140,8 @@ PERMISSIONS = {
     "all close, but a replica has just arrived": (group(a=DONE, b=DONE, c=DONE, spares=()), "wait"),
     "all close, and a majority is working": (nobody_stays(a=CLOSING, b=DONE, c=CLOSING), "stop"),
     "all close, and a majority is done": (nobody_stays(a=CLOSING, b=DONE, c=DONE), "wind down"),
+    "all close, but one may be paused": (nobody_stays(a=DONE, b=DONE, c={"silent_s": PAUSE_MAX_S - 0.01}), "wait"),
+    "all close, and one has crashed": (nobody_stays(a=DONE, b=DONE, c={"silent_s": PAUSE_MAX_S}), "wind down"),
     "all close, right after an election": (nobody_stays(a=DONE, b=DONE, c=DONE, leading_s=HEARD_S), "wait"),
 }
 

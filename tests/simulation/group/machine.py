@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
+from unittest.mock import patch
 
 from tenure.cluster.config import NodeConfig
 from tenure.cluster.platform.ports import Env
@@ -97,22 +98,21 @@ class Machine:
     def is_closing(self) -> bool:
         return self.replica is not None and self.replica.is_closing
 
-    def start(self) -> None:
+    def start(self, processes: Processes | None = None) -> None:
         """Start the replica, unless it is running."""
         if not self._booted:
             self.world.note("start", self)
             self._booted = True
             env = self.host.env()
-            env.spawn(self._run(env), "start")
+            env.spawn(self._run(env, processes or Processes(env.wall())), "start")
 
-    async def _run(self, env: Env) -> None:
+    async def _run(self, env: Env, processes: Processes) -> None:
         checks = self.world.checks
 
         def stopped() -> None:
             if self.replica is replica:
                 checks.unsafe(f"{self} stopped itself: {replica.failure!r}")
 
-        processes = Processes(env.wall())
         replica: Replica = Replica(
             env, self.config, processes, DRAIN_TIMEOUT_S, stopped, lambda node: checks.watch_node(replica, node)
         )
@@ -154,6 +154,15 @@ class Machine:
             self.world.note("closed", self)
             self._booted = False
             self.crash()
+
+    async def recycle(self) -> None:
+        """Let another process of the replica take over the node."""
+        assert self.replica is not None
+        processes = self.replica.processes
+        with patch.object(processes, "has_successor", return_value=True):
+            await self.close()
+        await self.world.sleep(0.05, 0.2)
+        self.start(processes)
 
     def wipe(self) -> None:
         """Give the stopped machine an empty disk."""

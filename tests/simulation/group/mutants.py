@@ -323,7 +323,7 @@ LEAVING = {
     ),
     "votes are not spread": _mutant(_always(policy, "_spread", None), sequences.zone_fails_after_growth, STOPPED),
     "a vote is spread to a new spare": _mutant(
-        _result(Replica, "offer", lambda offer, _: offer._replace(proven=True)),
+        _result(Replica, "offer", lambda offer, _: offer._replace(running_s=1e6)),
         sequences.zone_fails_after_growth,
         POLICY + "had just started",
     ),

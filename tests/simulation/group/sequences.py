@@ -115,6 +115,52 @@ async def slow_spare(world: World) -> None:
     await _goes_on(world)
 
 
+async def last_replica_is_paused(world: World) -> None:
+    await _form(world)
+    stays, *others = world.rng.sample(world.machines, 3)
+    stays.host.pause()
+    world.loop.call_later(6.0, stays.host.resume)
+    await _evict_together(world, others)
+    await _goes_on(world)
+
+
+async def leader_is_paused_while_only_a_spare_stays(world: World) -> None:
+    await _form(world, spares=1)
+    leader = world.leading_machine()
+    world.loop.call_later(0.5, leader.host.pause)
+    world.loop.call_later(4.5, leader.host.resume)
+    await _evict_together(world, world.voters())
+    await _goes_on(world)
+
+
+async def release_crashes_beside_one_replica(world: World) -> None:
+    await _form(world)
+    await _evict_together(world, world.machines[1:])
+    new = world.add()
+    await world.sleep(2.0, 8.0)
+    world.destroy(new)
+    await _goes_on(world)
+
+
+async def ephemeral_workers_are_recycled_together(world: World) -> None:
+    world.config = replace(world.config, ephemeral=True, data_dir=None)
+    await _form(world)
+    await asyncio.gather(*(machine.recycle() for machine in world.machines))
+    await _goes_on(world)
+
+
+async def resize_outlasts_new_addresses(world: World) -> None:
+    await _form(world, spares=2)
+    world.target = {5}
+    await world.admin.aio.members.resize(5)
+    await world.settle()
+    for machine in world.machines:
+        machine.crash(power=True)
+        machine.move(world.new_name())
+        machine.start()
+    await world.settle()
+
+
 async def stop_all(world: World) -> None:
     """All replicas stop within three seconds, and any majority can start the group again."""
     await _form(world)
