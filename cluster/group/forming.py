@@ -185,7 +185,7 @@ def _founders(reports: Iterable[Report], count: int) -> tuple[str, ...]:
 # Any other replica.
 
 
-def current_groups(reports: Collection[Report]) -> dict[bytes, Report]:
+def _current_groups(reports: Collection[Report]) -> dict[bytes, Report]:
     """Return one report for each cluster id, except for the groups that a recovery has replaced."""
     replaced = {cluster_id for report in reports for cluster_id in report.predecessors}
     return {each.cluster_id: each for each in reports if each.cluster_id and each.cluster_id not in replaced}
@@ -194,7 +194,7 @@ def current_groups(reports: Collection[Report]) -> dict[bytes, Report]:
 def group_to_join(me: Report, survey: Survey, *, has_leader: bool) -> Report | None:
     """Return a replica of a group that has replaced that of ``me``, or that its static peers turn out to have."""
     own = me.cluster_id or me.wanted_id
-    for report in current_groups(survey.reports.values()).values():
+    for report in _current_groups(survey.reports.values()).values():
         if succession.yields(me, report, has_leader or own in survey.led):
             return report
         is_wanted = report.cluster_id == own if own else report.voters > 0

@@ -45,7 +45,7 @@ class MetricsPage:
             return "200 OK", self._text()
         if path != b"/ready":
             return "404 Not Found", "The metrics are at /metrics\n"
-        return ("200 OK", "caught up\n") if self._ready() else ("503 Service Unavailable", "not caught up yet\n")
+        return ("200 OK", "ready\n") if self._ready() else ("503 Service Unavailable", "not ready yet\n")
 
     def close(self) -> None:
         if self._listener is not None:

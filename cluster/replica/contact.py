@@ -52,13 +52,19 @@ class LeaderContact:
         self._owner = owner
         self._offer_due = Wakeup(env)
         self._suggested = ""
-        self._view_at = -inf
+        self._replied_at = -inf
+        self._current_until = -inf
         self.last_view: GroupView | None = None
 
     @property
     def view(self) -> GroupView | None:
         """The leader's latest reply, unless it is out of date."""
-        return self.last_view if self._env.clock() - self._view_at < VIEW_EXPIRY_S else None
+        return self.last_view if self._env.clock() < self._current_until else None
+
+    @property
+    def is_recent(self) -> bool:
+        """Whether the leader has replied recently, even if an election has begun since."""
+        return self.last_view is not None and self._env.clock() - self._replied_at < VIEW_EXPIRY_S
 
     def offer_soon(self) -> None:
         self._offer_due.wake()
@@ -116,13 +122,14 @@ class LeaderContact:
                     return
                 if owner.node is node:
                     self.last_view = view
-                    self._view_at = self._env.clock()
+                    self._replied_at = self._env.clock()
+                    self._current_until = self._replied_at + VIEW_EXPIRY_S
                     owner.follow(node, view)
                 is_involved = offer.done or (view.changing and offer.data_of)
                 await self._offer_due.sleep(OFFER_SOON_S if is_involved else OFFER_S)
         finally:
             link.close()
-            self._view_at = -inf
+            self._current_until = -inf
             if owner.node is not None:
                 owner.node.server.redirect_to("")
 

@@ -5,6 +5,7 @@ Everything here is soft state. A new leader starts with none, and relearns it fr
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -67,6 +68,12 @@ class _Progress:
     next_index: int = 0
 
 
+class _GroupPhase(enum.Enum):
+    RUNNING = "a replica stays, or no voter is waiting for the others"
+    WINDING_DOWN = "all replicas are closing, and the voters keep running until the work has finished"
+    ENDED = "the voters may stop, so nothing changes any more and no new replica is accepted"
+
+
 class Manager:
     """Manages the group during one of this node's terms as the leader."""
 
@@ -84,9 +91,9 @@ class Manager:
         self._step: VoterChange | None = None
         self._retry_at = -inf
         self._asked_at = -inf
-        self._remaining_work: RemainingWork | None = None
-        # Once the group has ended, the replicas that have been told so.
-        self._dismissed: set[str] | None = None
+        self._phase = _GroupPhase.RUNNING
+        self._remaining_work = RemainingWork(self._began)
+        self._dismissed: set[str] = set()
         self._dominant_zone = ""
         self._timer: Timer | None = None
         self._review_at = inf
@@ -105,7 +112,7 @@ class Manager:
         if offer.cluster_id not in (b"", self._server.table.cluster_id):
             respond(replies.refused("this is the leader of another Raft group", "", again=True))
             return
-        if not offer.cluster_id and self._dismissed is not None:
+        if not offer.cluster_id and self._phase is _GroupPhase.ENDED:
             respond(replies.refused("all replicas of this Raft group are stopping", "", again=True))
             return
         address = connection.hello.node_id
@@ -113,11 +120,8 @@ class Manager:
         if offer.done and not (before is not None and before.offer.done):
             self._asked_at = self._env.clock()
         self._offers[address] = _Offered(offer, connection, self._env.clock(), respond)
-        self._review_within(
-            REVIEW_S
-            if before is not None and before.offer._replace(running_s=offer.running_s) == offer
-            else REVIEW_SOON_S
-        )
+        is_news = before is None or before.offer._replace(running_s=offer.running_s) != offer
+        self._review_within(REVIEW_SOON_S if is_news else REVIEW_S)
 
     def list_replicas(self, connection: Connection, operation: list[Any], respond: Responder) -> None:
         status, now = self._server.status(), self._env.clock()
@@ -202,7 +206,7 @@ class Manager:
         if group.target:
             self._settle_evictions(group)
             self._wind_down(group, current)
-            if self._dismissed is None:
+            if self._phase is not _GroupPhase.ENDED:
                 self._act(group, status, current)
             self._warn_about_zones(group)
             self._review_within(REVIEW_S)
@@ -294,16 +298,21 @@ class Manager:
     def _wind_down(self, group: PolicyInput, current: dict[str, Offer]) -> None:
         """If all replicas are closing, let their work finish, and then end the group."""
         now = self._env.clock()
-        if sum(voter.reported for voter in group.staying) > len(group.voters) // 2:
-            self._dismissed = None
-        if self._step is not None or not policy.is_winding_down(group):
-            self._remaining_work = None
-        elif self._dismissed is None:
-            self._server.notify_draining()
-            self._remaining_work = self._remaining_work or RemainingWork(now)
-            all_done = all(offer.done for offer in current.values())
-            if self._remaining_work.reason_to_stop(self._server.table, now, all_done=all_done):
-                self._dismissed = set()
+        match self._phase:
+            case _GroupPhase.ENDED:
+                if sum(voter.reported for voter in group.staying) > len(group.voters) // 2:
+                    self._phase = _GroupPhase.RUNNING
+            case _ if self._step is not None or not policy.is_winding_down(group):
+                self._phase = _GroupPhase.RUNNING
+            case _GroupPhase.RUNNING:
+                self._phase = _GroupPhase.WINDING_DOWN
+                self._remaining_work = RemainingWork(now)
+            case _GroupPhase.WINDING_DOWN:
+                self._server.notify_draining()
+                all_done = all(offer.done for offer in current.values())
+                if self._remaining_work.reason_to_stop(self._server.table, now, all_done=all_done):
+                    self._phase = _GroupPhase.ENDED
+                    self._dismissed.clear()
 
     def _act(self, group: PolicyInput, status: NodeStatus, current: dict[str, Offer]) -> None:
         if self._step is not None:
@@ -359,7 +368,7 @@ class Manager:
         """Return whether the group does not yet have all the voters that its replicas allow."""
         # A voter that has not reported to a new leader yet may be closing.
         healthy = sum(voter.address in current or group.is_settled for voter in group.staying)
-        in_progress = self._step is not None or self._dismissed is not None or 0 < group.target < len(group.voters)
+        in_progress = self._step is not None or self._phase is _GroupPhase.ENDED or 0 < group.target < len(group.voters)
         return in_progress or (bool(available) and healthy < group.target)
 
     def _answer(self, group: PolicyInput, status: NodeStatus, changing: bool) -> None:
@@ -368,7 +377,7 @@ class Manager:
             if (respond := offered.respond) is not None:
                 offered.respond = None
                 may_stop = self._may_stop(address, offered.offer, group)
-                if may_stop and self._dismissed is not None:
+                if may_stop and self._phase is _GroupPhase.ENDED:
                     self._dismissed.add(address)
                 view = shared._replace(removed=self._is_removed(address, offered.offer, group), may_stop=may_stop)
                 respond(replies.encode(Status.OK, to_map(view)))
@@ -378,7 +387,7 @@ class Manager:
             return False
         if offer.passive or not self._raft.involves(address):
             return True
-        if self._dismissed is not None:
+        if self._phase is _GroupPhase.ENDED:
             # The leader stops last, or the others would wait for a permission that nobody can give.
             waiting = {voter.address for voter in group.followers if voter.responds and not voter.is_staying}
             return address != group.leader or waiting <= self._dismissed
@@ -392,7 +401,7 @@ class Manager:
             return True
         # Another replica may have taken over that address, and caught up.
         return offer.data_of != address and any(
-            voter.address == offer.data_of and voter.silent_s is None for voter in group.voters
+            voter.address == offer.data_of and voter.responds for voter in group.voters
         )
 
 

@@ -80,13 +80,13 @@ class Node:
         )
         self.server.on_cluster_id = self._learn_cluster_id
         self.server.predecessors = storage.meta.predecessors
-        self.server.complete_status = owner.complete_status
+        self.server.complete_status = self._complete_status
         self.server.add_details = self._add_details
         self.server.handlers = owner.handlers(self)
-        host_info = {**machine.describe(), "tls": tls is not None, "ephemeral": config.ephemeral}
+        self._tls = tls
+        self._machine = machine.describe()
         self.delay_ms = 0
         self.delayed_since: float | None = None
-        self.server.host_info = lambda: {**host_info, "delay_ms": self.delay_ms, **(tls.status() if tls else {})}
         self.net = NodeNetwork(
             env,
             node_id=self.address,
@@ -237,6 +237,12 @@ class Node:
         """Return this node's metrics in the Prometheus text format."""
         status = self.server.status()._replace(disk_free_bytes=self._disk_free)
         return metrics.text(status, self._holders.read(), self._env.wall())
+
+    def _complete_status(self, status: NodeStatus) -> NodeStatus:
+        status = status._replace(**self._machine, ephemeral=self._config.ephemeral, delay_ms=self.delay_ms)
+        if self._tls is not None:
+            status = status._replace(**self._tls.status(), tls=True)
+        return self._owner.complete_status(status)
 
     def _add_details(self, status: NodeStatus) -> NodeStatus:
         """Fill in the facts that only the health check needs."""

@@ -21,6 +21,7 @@ class ReplicaState:
         drained: the replica has closed, so no further process needs to run its node.
         predecessors: the ids of the groups from which that group was recovered.
         rollout_ready: the platform may stop the next replica. Nothing resets this while the replica has a process.
+        managed: the replica has ``discover``, or its static group was resized.
     """
 
     started_at: float
@@ -31,6 +32,7 @@ class ReplicaState:
     drained: bool = False
     predecessors: tuple[bytes, ...] = ()
     rollout_ready: bool = False
+    managed: bool = False
 
 
 class Processes:

@@ -33,7 +33,7 @@ from tenure.cluster.replica.processes import Processes
 from tenure.cluster.replica.scout import Scout
 from tenure.cluster.replica.survivor import Survivor
 from tenure.cluster.server.context import Handlers
-from tenure.cluster.storage import INDEX, TERM, Meta, Storage
+from tenure.cluster.storage import Meta, Storage
 from tenure.core.errors import CoordinationError, Unavailable
 from tenure.core.runtime import logs
 
@@ -89,7 +89,7 @@ class Replica(NodeOwner):
         self._connector = ReplicaConnector(self)
         self._scout = Scout(env, config, self._connector, self.tls)
         self._contact = LeaderContact(env, self._connector, self)
-        self._survivor = Survivor(self)
+        self._survivor = Survivor(env, config, self.directory, self)
         self._drain = NodeDrain(env, drain_s)
         self._static_drain: StaticDrain | None = None
         self._history = VoterHistory()
@@ -118,10 +118,6 @@ class Replica(NodeOwner):
     @property
     def address(self) -> str:
         return str(self.directory.address)
-
-    @property
-    def is_placed(self) -> bool:
-        return self.directory.is_placed
 
     @property
     def view(self) -> GroupView | None:
@@ -177,7 +173,8 @@ class Replica(NodeOwner):
             await sleep(self.env, LOOK_S)
 
     def _is_time_to_look(self, node: Node, since_last_s: float) -> bool:
-        if self.view is not None and since_last_s < (LEADER_LOOK_S if node.raft.is_leader else LOOK_AGAIN_S):
+        # Surveys would only slow an ordinary election down, because each question needs a new connection.
+        if self._contact.is_recent and since_last_s < (LEADER_LOOK_S if node.raft.is_leader else LOOK_AGAIN_S):
             return False
         if self.directory.phase is not ReplicaPhase.STATIC:
             return True
@@ -258,7 +255,7 @@ class Replica(NodeOwner):
     # Watching for the leader, for a recovery and for a second group.
 
     async def _watch_group(self) -> None:
-        may_recover = self.view is None and self.meta.voters > 0 and self.directory.has_data
+        may_recover = not self._contact.is_recent and self.meta.voters > 0 and self.directory.has_data
         more = [*self._scout.listed, *self._survivor.addresses()] if may_recover else []
         survey = await self._scout.look(self.address, more, has_leader=self.view is not None)
         await self.running()
@@ -290,9 +287,16 @@ class Replica(NodeOwner):
     def needs_leader(self) -> bool:
         if not self.directory.is_managed:
             return not self.meta.joined
-        return self.is_placed and bool(self.meta.cluster_id or self.meta.joined) and self.directory.mismatch() is None
+        return (
+            self.directory.is_placed
+            and bool(self.meta.cluster_id or self.meta.joined)
+            and self.directory.mismatch() is None
+        )
 
     async def find_leader(self) -> str:
+        if self.directory.phase is ReplicaPhase.VOTER and self._contact.is_recent:
+            # Its own node takes part in the election.
+            return ""
         members = [address for address in self._known_members() if address != self.address]
         survey = await self._scout.ask(self.address, members, until_led=self.meta.cluster_id)
         return (await self.running()).leader() or survey.leader_for(self.meta.cluster_id)
@@ -359,11 +363,10 @@ class Replica(NodeOwner):
             problem = self.problem()
             if problem is None:
                 # A static group gives this replica no vote, so it would not survive the rest of the rollout.
-                is_safe = self.meta.voters > 0 or self.config.discover is None
-                rollout_ready = is_safe or self.processes.state.rollout_ready
-                self.processes.publish(ready=True, rollout_ready=rollout_ready, problem=None)
-                if rollout_ready:
+                if self.meta.voters > 0 or self.config.discover is None:
+                    self.processes.publish(ready=True, rollout_ready=True, problem=None)
                     return
+                self.processes.publish(ready=True, problem=None)
             elif str(problem) != str(self.processes.state.problem):
                 self.processes.publish(problem=problem)
             await self._news.sleep(LOOK_S if self.directory.is_managed else READY_POLL_S)
@@ -467,7 +470,7 @@ class Replica(NodeOwner):
             self.env, config, storage, self._node_failed, self.tls, self
         )
         node.watch_disk()
-        self.processes.publish(address=config.address if self.is_placed else "")
+        self.processes.publish(address=config.address if self.directory.is_placed else "")
         self.group_changed()
         self._on_node(node)
         self._started.set()
@@ -519,7 +522,9 @@ class Replica(NodeOwner):
         return {**manager.handlers(self.env, node, self.config), **self._survivor.handlers(node)}
 
     def group_changed(self) -> None:
-        self.processes.publish(cluster_id=self.meta.cluster_id, predecessors=self.meta.predecessors)
+        self.processes.publish(
+            cluster_id=self.meta.cluster_id, predecessors=self.meta.predecessors, managed=self.directory.is_managed
+        )
         self._contact.offer_soon()
 
     def members_changed(self, members: Sequence[str]) -> None:
@@ -552,7 +557,6 @@ class Replica(NodeOwner):
 
     def report(self) -> Report:
         meta = self.meta
-        journal = self.storage.journal
         report = Report(
             address=self.address,
             incarnation=meta.incarnation,
@@ -564,7 +568,7 @@ class Replica(NodeOwner):
             started_at=self.processes.state.started_at,
             has_data=self.directory.has_data,
             passive=self.directory.is_passive,
-            position=(journal[-1][TERM], journal[-1][INDEX]) if len(journal) else (0, 0),
+            position=self.storage.log_end.position,
             founders=tuple(meta.formed.items()) if meta.joined else (),
             sees=self._sees,
             closing=self.is_closing,

@@ -178,6 +178,7 @@ class ReplicaFiles(Processes):
                 fields["started_at"], fields["address"], bytes.fromhex(fields["cluster_id"]), fields["ready"],
                 fields["problem"] and decode_error(fields["problem"]), fields["drained"],
                 tuple(map(bytes.fromhex, fields["predecessors"])), self.state.rollout_ready or fields["rollout_ready"],
+                fields["managed"],
             )  # fmt: skip
         except (OSError, ValueError, KeyError):
             # The file is being written, or could not be written.
@@ -192,7 +193,7 @@ class ReplicaFiles(Processes):
             "pid": process_id(), "settings": self._settings, "started_at": state.started_at, "address": state.address,
             "cluster_id": state.cluster_id.hex(), "ready": state.ready, "drained": state.drained,
             "predecessors": [each.hex() for each in state.predecessors], "rollout_ready": state.rollout_ready,
-            "problem": state.problem and encode_error(state.problem),
+            "problem": state.problem and encode_error(state.problem), "managed": state.managed,
         }  # fmt: skip
         note = json.dumps(fields, ensure_ascii=False).encode(errors="replace").ljust(NOTE_BYTES)
         if note != self._note and REPLICA in self._locks:

@@ -245,7 +245,7 @@ class SharedNode:
             self.runner.begin_drain()
 
     def is_needed_at_exit(self) -> bool:
-        return self._config.discover is not None and self._phase is not ProcessPhase.CLIENT
+        return self.files.state.managed and self._phase is not ProcessPhase.CLIENT
 
     def finished(self) -> bool:
         if self._phase is ProcessPhase.CLIENT:

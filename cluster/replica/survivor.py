@@ -17,12 +17,13 @@ from tenure.cluster.config import NodeConfig
 from tenure.cluster.group import succession
 from tenure.cluster.group.forming import Survey
 from tenure.cluster.platform.ports import Connection, Env
-from tenure.cluster.platform.wakeup import completed
+from tenure.cluster.platform.wakeup import Unchanged, completed
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.protocol.status import Report
 from tenure.cluster.raft.formats import MemberList, encode_snapshot
 from tenure.cluster.recovery import directories
 from tenure.cluster.recovery.backup import ID_BYTES, Backup, NewGroupState, inherited_state, new_group_state
+from tenure.cluster.replica.directory import DataDirectory
 from tenure.cluster.replica.node import Node
 from tenure.cluster.server import replies
 from tenure.cluster.server.context import Handlers, Responder
@@ -44,15 +45,7 @@ class SurvivingReplica(Protocol):
     """What a recovery needs from its replica."""
 
     @property
-    def env(self) -> Env: ...
-    @property
-    def config(self) -> NodeConfig: ...
-    @property
-    def storage(self) -> Storage: ...
-    @property
     def node(self) -> Node | None: ...
-    @property
-    def is_placed(self) -> bool: ...
     def report(self) -> Report: ...
     def spawn(self, work: Coroutine[Any, Any, None], name: str) -> None: ...
     def update(self, **changes: Any) -> None:
@@ -62,16 +55,19 @@ class SurvivingReplica(Protocol):
 class Survivor:
     """Takes part in the recoveries of one replica's group."""
 
-    def __init__(self, owner: SurvivingReplica) -> None:
+    def __init__(self, env: Env, config: NodeConfig, directory: DataDirectory, owner: SurvivingReplica) -> None:
+        self._env = env
+        self._config = config
+        self._directory = directory
         self._owner = owner
         self._busy = asyncio.Lock()
         self._found_at: list[str] = []
-        self._leaving: tuple[tuple[int, ...], float] | None = None
+        self._leaving = Unchanged(env)
         self._stored: tuple[Storage, Sequence[MemberList]] | None = None
 
     def describe(self, report: Report) -> Report:
         """Add to the replica's report what a recovery needs to know about its data."""
-        meta = self._owner.storage.meta
+        meta = self._directory.storage.meta
         report = report._replace(left=meta.standing == "left", inherited=meta.inherited)
         if not meta.joined:
             return report._replace(set_aside=meta.set_aside)
@@ -88,7 +84,7 @@ class Survivor:
 
     def _member_lists(self, passive: bool) -> Sequence[MemberList]:
         node = self._owner.node
-        storage = self._owner.storage
+        storage = self._directory.storage
         if not passive:
             self._stored = None
             return directories.member_lists(storage) if node is None else node.raft.member_lists
@@ -114,12 +110,12 @@ class Survivor:
             others = list(survey.reports.values())
             group = [me, *succession.holders_of(me, others)]
             led = any(each.cluster_id in survey.led for each in group)
-            usable = owner.is_placed and owner.config.accepts(me.cluster_id, me.predecessors)
+            usable = self._directory.is_placed and self._directory.mismatch() is None
             step = succession.SuccessionStep()
             if usable and not led and owner.node is not None and not _has_quorum(owner.node):
                 step = succession.decide(me, others)
-            if self._is_time_to_leave(me, step):
-                self._leave(owner.env.entropy(ID_BYTES), max(each.cluster_id for each in group))
+            if self._leaving.lasts(step.action == "leave" and me.position, LEAVE_AFTER_S):
+                self._leave(self._env.entropy(ID_BYTES), max(each.cluster_id for each in group))
             elif step.action == "name":
                 owner.update(successor=step.successor)
             elif step.action == "found":
@@ -129,20 +125,12 @@ class Survivor:
                     return Unavailable(f"the recovered state cannot be saved: {error}", "free some disk space")
             return step.waiting
 
-    def _is_time_to_leave(self, me: Report, step: succession.SuccessionStep) -> bool:
-        now = self._owner.env.clock()
-        if step.action != "leave":
-            self._leaving = None
-        elif self._leaving is None or self._leaving[0] != me.position:
-            self._leaving = (me.position, now)
-        return self._leaving is not None and now - self._leaving[1] >= LEAVE_AFTER_S
-
     def _leave(self, candidacy: bytes, cluster_id: bytes) -> None:
         logger.warning("replica.left_group node=%s cluster_id=%s", self._owner.report().address, cluster_id.hex())
         self._owner.update(standing="left", candidacy=candidacy, successor=b"", cluster_id=cluster_id)
 
     async def _inherit(self, me: Report, others: Collection[Report]) -> None:
-        storage = self._owner.storage
+        storage = self._directory.storage
         if not succession.has_won(me):
             self._save_victory(me)
         relatives = [
@@ -158,7 +146,7 @@ class Survivor:
 
     def _save_victory(self, me: Report) -> None:
         """The votes cannot be counted again after a crash, because the new state replaces the list of members."""
-        storage = self._owner.storage
+        storage = self._directory.storage
         self._owner.update(successor=me.candidacy, inherited=(*storage.meta.inherited, storage.log_end))
 
     # A recovery by command.
@@ -183,14 +171,14 @@ class Survivor:
             elif operation[0] == Op.LEAVE:
                 # The reply goes first, because the restart closes the connection. The command checks the outcome.
                 respond(replies.OK)
-                self._leave(b"", self._owner.storage.meta.cluster_id)
+                self._leave(b"", self._directory.storage.meta.cluster_id)
             else:
                 await self._recover(respond, *operation[1:])
 
     async def _recover(self, respond: Responder, longest_ms: int, empty: bool, earlier: bytes, dry_run: bool) -> None:
         me = self._owner.report()
         as_expected = not me.has_data if empty else me.has_data or me.set_aside
-        if not (as_expected and (dry_run or (me.left and self._owner.is_placed))):
+        if not (as_expected and (dry_run or (me.left and self._directory.is_placed))):
             respond(replies.refused(f"the replica at {me.address} has changed meanwhile", "try again", again=True))
             return
         try:
@@ -209,9 +197,9 @@ class Survivor:
 
     def _reader(self, me: Report, empty: bool) -> Callable[[], Backup]:
         """Return a function for another thread that gives the replica's state, positioned after its whole log."""
-        env = self._owner.env
-        storage = self._owner.storage
-        directory = self._owner.config.directory
+        env = self._env
+        storage = self._directory.storage
+        directory = self._config.directory
         entries = storage.journal[:]
         applied = None
         if me.has_data and not me.passive and (node := self._owner.node) is not None:
@@ -237,7 +225,7 @@ class Survivor:
 
     async def _in_thread(self, work: Callable[[], T]) -> T:
         results: list[T] = []
-        await completed(partial(self._owner.env.on_work_thread, lambda: results.append(work())))
+        await completed(partial(self._env.on_work_thread, lambda: results.append(work())))
         return results[0]
 
     async def _save_state(self, new: NewGroupState) -> dict[str, Any]:
@@ -245,7 +233,7 @@ class Survivor:
 
         The replica counts as having left until then, so after a crash in between this can simply be repeated.
         """
-        storage = self._owner.storage
+        storage = self._directory.storage
         (address,) = new.members
         voters = storage.meta.voters or self._owner.report().wanted_voters
         storage.meta.save(term=new.term, voted_for=None)

@@ -62,7 +62,6 @@ class Server(ServerFields, ServerContext):
         self._members_push = b""
         self.predecessors: Sequence[bytes] = ()
         self.complete_status: Callable[[NodeStatus], NodeStatus] = lambda status: status
-        self.host_info: Callable[[], dict[str, Any]] = dict
         self._knows_cluster = False
         self.on_cluster_id: Callable[[bytes], None] = lambda cluster_id: None
 
@@ -364,7 +363,6 @@ class Server(ServerFields, ServerContext):
             clients=len(self.connections),
             refused=self.refused,
             wall_ms=int(self.env.wall() * 1000),
-            **self.host_info(),
         )
         return self.complete_status(own)
 

@@ -283,7 +283,11 @@ NODE: tuple[Option, ...] = (
     Option("--zone", "failure domain, over which new voters are spread (default: this host)", str, metavar="NAME"),
     Option("--cluster-id", "use only the group with this id, and never form a new one", str, metavar="ID"),
     Option(
-        "--drain-timeout", "seconds to wait at exit for a spare to take over", seconds(0, 86_400), 20.0, metavar="S"
+        "--drain-timeout",
+        "seconds to wait at exit while the group needs this node",
+        seconds(0, 86_400),
+        20.0,
+        metavar="S",
     ),
     Option("--single", "run a single-node Raft group, which has no failover"),
     Option(

@@ -194,7 +194,7 @@ def test_stateful_set_nodes_survive_update_restore_and_recovery(secrets: Path, t
     def ready(name: str) -> bool | None:
         """Return the result of the readiness probe, or None if the port is not open yet."""
         try:
-            return fetch(f"http://{probed[name]}{probe['path']}") == "caught up\n"
+            return fetch(f"http://{probed[name]}{probe['path']}") == "ready\n"
         except urllib.error.HTTPError:
             return False
         except urllib.error.URLError:

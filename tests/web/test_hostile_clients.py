@@ -144,7 +144,7 @@ def test_silent_connections_do_not_block_metrics_and_probes(group: NodeGroup, me
         for _ in range(SCRAPERS_MAX + 10):
             idle_clients.enter_context(call(metrics_port, b"GET /"))
         assert b"tenure_has_quorum 1" in get(metrics_port, "/metrics")
-        assert get(metrics_port, "/ready") == b"caught up\n"
+        assert get(metrics_port, "/ready") == b"ready\n"
 
 
 @pytest.mark.shows("J26")

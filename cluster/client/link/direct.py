@@ -106,7 +106,7 @@ def replica_status(reply: list[Any]) -> NodeStatus:
     _, fields = reply
     status = from_map(NodeStatus, fields)
     if not status.report.address:
-        raise ValueError("the node is still starting")
+        raise ValueError("the reply has no report")
     return status
 
 

@@ -321,6 +321,15 @@ LEAVING = {
     "a resized group stays static on its member": _mutant(
         _always(Replica, "_notice_resize", None), sequences.static_group_grows, LIVENESS
     ),
+    "a paused replica counts as gone": _mutant(
+        patched(policy, "PAUSE_MAX_S", manager.OFFER_EXPIRY_S), sequences.last_replica_is_paused, STOPPED
+    ),
+    "a lone spare votes at once": _mutant(
+        patched(policy, "PROBATION_S", 0.0), sequences.release_crashes_beside_one_replica, STOPPED
+    ),
+    "ephemeral workers restart together": _mutant(
+        _voters(restarts=False), sequences.ephemeral_workers_are_recycled_together, STOPPED
+    ),
     "votes are not spread": _mutant(_always(policy, "_spread", None), sequences.zone_fails_after_growth, STOPPED),
     "a vote is spread to a new spare": _mutant(
         _result(Replica, "offer", lambda offer, _: offer._replace(running_s=1e6)),

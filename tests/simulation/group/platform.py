@@ -82,6 +82,12 @@ class Events:
         if self._controller.pods:
             self._controller.crash(self._rng.choice(self._controller.pods))
 
+    async def pause(self) -> None:
+        """Freeze a process, as a long garbage collection or a live migration does."""
+        for pod in self._pods():
+            pod.machine.host.pause()
+            self._world.loop.call_later(self._rng.uniform(0.5, 4.0), pod.machine.host.resume)
+
     async def lose_machine(self) -> None:
         for pod in self._pods():
             self._controller.lose(pod)
@@ -222,7 +228,7 @@ async def random_operations(world: World) -> None:
     weights = {
         events.scale: 5, events.evict: 5, events.rollout: 2, events.rollback: 1, events.crashing_release: 1,
         events.slow_shutdown: 1, events.delete_all: 1.5, events.crash: 2, events.lose_machine: 1.5, events.reboot: 1.5,
-        events.partial_answers: 1,
+        events.partial_answers: 1, events.pause: 1.5,
     }  # fmt: skip
     for event in rng.choices(list(weights), list(weights.values()), k=rng.randint(2, 5)):
         world.note(f"event: {event.__name__}")

@@ -19,8 +19,8 @@ DESCRIPTION = """
 Run one node of a Raft group. SIGTERM or SIGINT shuts the node down cleanly.
 
 With --discover, start at least three nodes with the same options. They form a group, and any
-further nodes are spares that replace dead voters. A voter hands its vote to a spare before it exits;
-a second signal skips that.
+further nodes are spares that replace dead voters. A voter exits only when the group can go on
+without it; a second signal skips that wait.
 
 With --peers, start a node for each address in the list, usually three. All of them must be running
 for the group to form the first time; after that, a majority is enough.
