@@ -12,7 +12,7 @@ class Offer(NamedTuple):
 
     Attributes:
         cluster_id: empty if a new replica asks to be accepted.
-        running_s: how long the replica has been running, in whole seconds, until that reaches ``replace_after``.
+        running_s: how long the replica has been running.
         closing_s: how long it has been closing, or None.
         done: it has finished its work, and asks for permission to stop.
         restarts: it is closing only because its next process cannot take over its data.
@@ -32,6 +32,10 @@ class Offer(NamedTuple):
     data_of: str = ""
     passive: bool = False
     unreached: tuple[str, ...] = ()
+
+    @property
+    def stays(self) -> bool:
+        return self.closing_s is None or self.restarts
 
 
 class GroupView(NamedTuple):

@@ -233,7 +233,8 @@ def taking_turns(voters: Sequence[Voter], leader: str) -> Sequence[Voter]:
     restarting = [voter for voter in voters if voter.restarts and voter.responds]
     if not restarting or any(voter.is_staying for voter in voters):
         return voters
-    last = max(restarting, key=lambda voter: voter.address == leader)
+    # One that is still working has not begun to use up its ``drain_timeout``.
+    last = max(restarting, key=lambda voter: (not voter.done, voter.address == leader))
     return [replace(voter, closing_s=None, done=False) if voter is last else voter for voter in voters]
 
 

@@ -201,7 +201,7 @@ class Manager:
             leading_s=now - self._began,
             target=status.voters,
             replace_after_s=self._replace_after_s,
-            others_stay=any(each.is_recent(now) and each.offer.closing_s is None for each in self._offers.values()),
+            others_stay=any(each.is_recent(now) and each.offer.stays for each in self._offers.values()),
         )
         if group.target:
             self._settle_evictions(group)

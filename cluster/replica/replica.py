@@ -24,7 +24,7 @@ from tenure.cluster.platform.ports import Connection, Env, Hello, Welcome
 from tenure.cluster.platform.wakeup import Unchanged, Wakeup, sleep
 from tenure.cluster.protocol.status import MemberStatus, NodeStatus, Report
 from tenure.cluster.replica import manager
-from tenure.cluster.replica.contact import LeaderContact
+from tenure.cluster.replica.contact import VIEW_EXPIRY_S, LeaderContact
 from tenure.cluster.replica.directory import DataDirectory, ReplicaPhase
 from tenure.cluster.replica.drain import Departure, NodeDrain, StaticDrain
 from tenure.cluster.replica.history import VoterHistory, report_absences
@@ -180,8 +180,11 @@ class Replica(NodeOwner):
             return True
         refused = bool(node.net.refusals())
         leaderless = node.raft.leader is None
+        if self.meta.joined:
+            # The group may have been recovered or resized without this member.
+            return leaderless and (refused or min(since_last_s, node.raft.leaderless_s()) >= VIEW_EXPIRY_S)
         # A node that has not joined never starts an election, so it may still name a leader that is long gone.
-        return refused and leaderless if self.meta.joined else refused or leaderless
+        return refused or leaderless
 
     async def _discover(self) -> None:
         await self._scout.discover()
@@ -191,10 +194,13 @@ class Replica(NodeOwner):
         await self.running()
 
     def _notice_resize(self) -> None:
-        """Save that this member's static group has become a managed one."""
-        node = self.node
-        if node is not None and self.meta.joined and not self.meta.voters and node.raft.member_lists[0].voters:
-            self.update(voters=node.raft.member_lists[0].voters, address=self.address)
+        if self.node is not None:
+            self._become_managed(self.node.raft.member_lists[0].voters)
+
+    def _become_managed(self, voters: int) -> None:
+        """Save that this member's static group now keeps this many voters, unless that is 0."""
+        if voters and self.meta.joined and not self.meta.voters:
+            self.update(voters=voters, address=self.meta.address or self.address)
 
     # Finding or forming a group.
 
@@ -265,6 +271,9 @@ class Replica(NodeOwner):
             return
         if other := forming.second_group(me, survey):
             self._scout.note_second_group(me, other)
+        for other in survey.reports.values():
+            if me.cluster_id and other.cluster_id == me.cluster_id:
+                self._become_managed(other.voters)
         self._contact.suggest(survey.leader_for(me.cluster_id))
         if self.view is None:
             recovering = await self._survivor.advance(survey) if may_recover else None
@@ -316,7 +325,7 @@ class Replica(NodeOwner):
             cluster_id=self.meta.cluster_id,
             zone=self._zone,
             started_at=started_at,
-            running_s=min((self.env.wall() - started_at) // 1, self.config.replace_after_s),
+            running_s=self.env.wall() - started_at,
             closing_s=self._drain.closing_s,
             done=self._drain.departure is Departure.DONE,
             restarts=self.is_closing and self.processes.has_successor(),
@@ -423,8 +432,9 @@ class Replica(NodeOwner):
         last = self._contact.last_view
         if last is not None and last.may_stop and (last.status.term >= node.raft.term or not node.leader()):
             return "permitted"
-        votes = self.directory.phase in (ReplicaPhase.FOUNDING, ReplicaPhase.VOTER)
-        return "" if votes or self.view is not None else "not_voting"
+        # Data that cannot vote is still needed while the group moves to new addresses.
+        is_needed = self.meta.joined or self.directory.phase is ReplicaPhase.FOUNDING
+        return "" if is_needed or self.view is not None else "not_voting"
 
     def close(self) -> None:
         """Stop the node and notify its clients. Existing leases remain valid."""

@@ -112,7 +112,7 @@ class Scout:
         """Survey for a replica that has a group: a sample, and the addresses in ``more``."""
         callers = self._take_callers(me)
         addresses = [*self._sample([each for each in self.listed if each != me], SAMPLE), *more, self.second_group]
-        if not has_leader and self._discovery is not None:
+        if not has_leader:
             addresses += callers
         return await self.ask(me, [address for address in addresses if address not in ("", me)])
 

@@ -174,7 +174,9 @@ class SharedNode:
         """Start the node, or return None if that is not up to this process."""
         until = self._env.clock() + START_TIMEOUT_S
         while self._phase is not ProcessPhase.CLIENT and self.files.take_node():
-            if self._phase is ProcessPhase.DRAINING and self.files.state.drained:
+            # In a static group, a closing process may still need the node for its work. A managed one has let it go.
+            is_over = self._phase is ProcessPhase.DRAINING or self.files.state.managed
+            if self.files.state.drained and is_over and self._phase is not ProcessPhase.SERVING:
                 break
             # An ephemeral node starts without data, so it must catch up again.
             self.files.publish(drained=False, ready=self.files.state.ready and not self._config.ephemeral)

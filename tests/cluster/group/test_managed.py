@@ -5,6 +5,8 @@ from __future__ import annotations
 import subprocess
 import sys
 from concurrent.futures import Future
+from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -232,6 +234,20 @@ def test_last_of_several_closing_processes_hands_the_vote_over(fleet: Fleet) -> 
     fleet.close(voters[0])
     sibling.close()
     assert fleet.voters() == {*voters[1:], spare}
+
+
+def test_closing_sibling_does_not_restart_a_node_that_was_let_go(
+    fleet: Fleet, caplog: pytest.LogCaptureFixture
+) -> None:
+    addresses = fleet.form()
+    sibling = fleet.join(addresses[0])
+    shutdown = sibling._backend.shutdown
+    shared: Any = shutdown.drain
+    shutdown.announce()
+    fleet.close(*addresses)
+    with mock.patch.object(shared.files, "take_node", wraps=shared.files.take_node) as take_node:
+        eventually(lambda: take_node.call_count > 1, WITHIN_S, "the sibling keeps getting the lock")
+    assert caplog.text.count(f"shared_node.started node={addresses[0]}") == 1
 
 
 def test_new_replica_is_not_ready_while_a_dead_voter_awaits_replacement(fleet: Fleet) -> None:

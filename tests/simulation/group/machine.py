@@ -155,12 +155,12 @@ class Machine:
             self._booted = False
             self.crash()
 
-    async def recycle(self) -> None:
+    async def recycle(self, work_s: float = 0.0) -> None:
         """Let another process of the replica take over the node."""
         assert self.replica is not None
         processes = self.replica.processes
         with patch.object(processes, "has_successor", return_value=True):
-            await self.close()
+            await self.close(work_s)
         await self.world.sleep(0.05, 0.2)
         self.start(processes)
 

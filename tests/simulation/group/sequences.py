@@ -149,15 +149,41 @@ async def ephemeral_workers_are_recycled_together(world: World) -> None:
     await _goes_on(world)
 
 
+async def idle_ephemeral_leader_is_recycled_with_busy_followers(world: World) -> None:
+    world.config = replace(world.config, ephemeral=True, data_dir=None)
+    await _form(world)
+    leader = world.leading_machine()
+    await asyncio.gather(*(each.recycle(0.0 if each is leader else DRAIN_TIMEOUT_S + 2.0) for each in world.machines))
+    await _goes_on(world)
+
+
+async def only_a_recycling_ephemeral_spare_stays(world: World) -> None:
+    world.config = replace(world.config, ephemeral=True, data_dir=None)
+    await _form(world, spares=1)
+    await asyncio.gather(world.spares()[0].recycle(2.0), _evict_together(world, world.voters()))
+    await _goes_on(world)
+
+
+def _reboot_at_new_addresses(world: World) -> None:
+    for machine in world.machines:
+        machine.crash(power=True)
+        machine.move(world.new_name())
+        machine.start()
+
+
+async def eviction_during_a_move(world: World) -> None:
+    await _form(world)
+    _reboot_at_new_addresses(world)
+    await _evict(world, world.rng.choice(world.machines), 1.5)
+    await _goes_on(world)
+
+
 async def resize_outlasts_new_addresses(world: World) -> None:
     await _form(world, spares=2)
     world.target = {5}
     await world.admin.aio.members.resize(5)
     await world.settle()
-    for machine in world.machines:
-        machine.crash(power=True)
-        machine.move(world.new_name())
-        machine.start()
+    _reboot_at_new_addresses(world)
     await world.settle()
 
 
@@ -299,6 +325,21 @@ async def static_group_grows(world: World) -> None:
     await world.expect("the new replica becomes ready", lambda: new.is_rollout_ready, 10.0)
     await _evict(world, only)
     await _goes_on(world)
+
+
+async def static_member_returns_after_all_its_peers_were_replaced(world: World) -> None:
+    peers = ("a:7101", "b:7101", "c:7101")
+    absent, *others = (world.add(each[0], discover=None, peers=peers, listen=Address.parse(each)) for each in peers)
+    await world.admin.aio.records.put("first", b"", timeout=10.0)
+    await _evict(world, absent, 1.0)
+    await world.admin.aio.members.resize(world.config.voters, timeout=10.0)
+    for _ in range(world.config.voters):
+        world.add()
+    await world.settle()
+    await _evict_together(world, others)
+    world.machines.append(absent)
+    absent.start()
+    await world.settle()
 
 
 async def group_without_a_leader(world: World) -> None:
