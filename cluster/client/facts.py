@@ -115,7 +115,7 @@ def group_facts(census: Census, leader: NodeStatus | None) -> GroupFacts:
     # A node may have answered at several addresses.
     nodes = list({node.node_id: node for node in census.nodes.values()}.values())
     logged = {} if leader else last_voters(status.report, [node.report for node in nodes])
-    voters = list(logged) or status.voting_members
+    voters = list(logged) if logged or (status.report.members and not leader) else status.voting_members
     return GroupFacts(
         voters=tuple(voters),
         nodes=tuple(map(_node_facts, nodes)),
@@ -127,6 +127,7 @@ def group_facts(census: Census, leader: NodeStatus | None) -> GroupFacts:
         awaited=() if leader else tuple(voter for voter in voters if not logged.get(voter)),
         leaderless_s=None if leader else _leaderless_s(nodes),
         silent_s={} if leader is None else {address: ms / 1000 for address, ms in leader.silent_ms.items()},
+        refusals=status.peer_refusals,
         replace_after_s=status.replace_after_ms / 1000,
         second_group=census.second_group,
     )

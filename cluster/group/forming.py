@@ -210,6 +210,15 @@ def second_group(me: Report, survey: Survey) -> Report | None:
     return others[0] if others and me.cluster_id else None
 
 
+def why_spare_waits(address: str, known_voters: Sequence[str]) -> CoordinationError:
+    """Return the reason for a replica without data. It knows the voters only if it has heard from a leader."""
+    voters = ", ".join(each for each in known_voters if each != address)
+    return Unavailable(
+        "no Raft leader was found yet" + (f"; the last known voters were {voters}" if voters else ""),
+        "start the last voters with their data; if the replicas were stopped one by one, that is the last one to stop",
+    )
+
+
 def why_no_leader(me: Report, survey: Survey) -> CoordinationError | None:
     """Return why the replica has no leader, unless it only has to wait for an election."""
     if survey.lookup_error and not survey.listed:

@@ -53,7 +53,7 @@ def decide(me: Report, others: Collection[Report]) -> SuccessionStep:
     best = max(holders, key=_rank)
     unjoined = {each.incarnation for each in (me, *others) if not each.has_data}
     if missing := _without(best, holders, unjoined):
-        return SuccessionStep(waiting=_missing_data(best, missing))
+        return SuccessionStep(waiting=_missing_data(best, missing, _removed_since(best, missing, [me, *others])))
     if not me.has_data:
         return _wait_for([best.address])
     if not me.left:
@@ -69,11 +69,27 @@ def decide(me: Report, others: Collection[Report]) -> SuccessionStep:
 
 
 def last_voters(me: Report, others: Collection[Report]) -> dict[str, bool]:
-    """Return the members of the most recent log, and for each whether one of these replicas has its data."""
+    """Return the members of the most recent log, and for each whether one of these replicas has its data.
+
+    Members that are known to have been removed since are left out. The result is empty if the voters are unknown.
+    """
     holders = holders_of(me, others)
     best = max(holders, key=_rank, default=me)
     missing = _without(best, holders, {each.incarnation for each in (me, *others) if not each.has_data})
-    return {address: address not in missing for address, _ in best.members}
+    removed = _removed_since(best, missing, [me, *others])
+    if removed and removed == missing:
+        return {}
+    return {address: address not in missing for address, _ in best.members if address not in removed}
+
+
+def _removed_since(log: Report, missing: Sequence[str], reports: Collection[Report]) -> list[str]:
+    """Return the missing members that run as spares and have set a later log aside. This is only for messages."""
+    ends = {each.address: each.set_aside for each in reports if each.voters}
+    return [
+        address
+        for address in missing
+        if (end := ends.get(address)) and end.cluster_id == log.cluster_id and end.position >= log.position
+    ]
 
 
 def has_won(report: Report) -> bool:
@@ -140,10 +156,15 @@ def _wait_for(addresses: Sequence[str]) -> SuccessionStep:
     )
 
 
-def _missing_data(log: Report, missing: Sequence[str]) -> CoordinationError:
+def _missing_data(log: Report, missing: Sequence[str], removed: Collection[str]) -> CoordinationError:
+    awaited = ", ".join(address for address in missing if address not in removed) or "its last voters"
+    voters = (
+        f"it went on without {', '.join(removed)}"
+        if removed
+        else f"its last known voters were {', '.join(dict(log.members))}"
+    )
     return Unavailable(
-        f"the Raft group has no leader: its last voters were {', '.join(dict(log.members))}, "
-        f"and no running replica has the data of {', '.join(missing)}",
+        f"the Raft group has no leader: {voters}, and no running replica has the data of {awaited}",
         f"start replicas with those data directories, at any addresses; {_IF_LOST}",
     )
 

@@ -250,6 +250,7 @@ class Node:
         followers = [member for member in self.voters() if member != self.address] if raft.is_leader else []
         return self._owner.add_details(status)._replace(
             silent_ms={member: int(raft.silent_s(member) * 1000) for member in followers},
+            peer_refusals={peer: f"{why.detail}; {why.hint}" for peer, why in self.net.refusals().items()},
             leaderless_ms=int(raft.leaderless_s() * 1000),
             replace_after_ms=int(self._config.replace_after_s * 1000),
             delayed_ms=0 if self.delayed_since is None else int((now - self.delayed_since) * 1000),

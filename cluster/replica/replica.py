@@ -396,7 +396,7 @@ class Replica(NodeOwner):
             return known
         if phase in (ReplicaPhase.FOUNDING, ReplicaPhase.VOTER):
             return node.problem() or Unavailable("the Raft leader has not responded yet", "try again")
-        return Unavailable("no Raft leader was found yet", "start a majority of the voters")
+        return forming.why_spare_waits(self.address, self._known_members())
 
     # Closing.
 

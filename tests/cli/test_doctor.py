@@ -126,3 +126,11 @@ def test_doctor_examines_a_real_group(tmp_path: Path) -> None:
         second.kill()
         shown = command(["doctor", "--connect", group.endpoints], tmp_path).stdout
         assert shown.startswith("error: The Raft group has no quorum, so it cannot grant leases\n    Start ")
+
+
+@pytest.mark.quick
+def test_remedies_name_a_refusal_and_both_forms_of_a_setting() -> None:
+    nodes = dict.fromkeys(ADDRESSES[:2], HEALTHY._replace(peer_refusals={ADDRESSES[2]: "another secret"}))
+    text = str([finding for check in CHECKS for finding in check(GroupState(ADDRESSES, nodes, [], voters=3))])
+    assert all(words in text for words in ("another secret", "voters=3 to join()", "--voters 3"))
+    assert "if it is down" not in text

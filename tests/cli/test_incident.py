@@ -12,6 +12,7 @@ import pytest
 
 import tenure
 from tenure.cli import main
+from tenure.cli.job_runs import aware_time
 from tests.jobs.support_jobs import stepping
 from tests.support.losses import open_incident
 
@@ -82,6 +83,7 @@ def test_restore_that_tenure_could_not_see_is_declared(store: tenure.Coordinator
     job = stepping(store, str)
     job.submit("a")
     assert "must include a time zone" in run("incident --restored-to 2020-01-01T02:00", 2)
+    assert aware_time("2020-01-01 02:00:00 UTC", "--restored-to").isoformat() == "2020-01-01T02:00:00+00:00"
     assert "in the future" in run("incident --restored-to 2999-01-01T02:00:00Z", 2)
     assert "this declares one" in run("incident --restored-to 2020-01-01T02:00:00Z", 2)
     run("incident --restored-to 2020-01-01T02:00:00Z --yes")

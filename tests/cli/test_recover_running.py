@@ -60,6 +60,7 @@ def test_one_command_brings_the_applications_back_after_two_voters_are_lost(flee
     assert "--empty would discard" in run(tmp_path, f"recover --connect {spare} --empty --longest-lease 1 --yes", 2)
     shown = run(tmp_path, "recover", TENURE_DISCOVER=spare, TENURE_LISTEN=spare)
     assert f"not responding  {', '.join(sorted(lost))}\nstarts from     {survivor}\n" in shown
+    assert "make sure that the missing voters are stopped" in shown
     assert fleet.running[survivor].status().cluster_id == old_id
 
     began = time.monotonic()
@@ -166,6 +167,7 @@ def test_replicas_with_a_cluster_id_start_again_after_losing_all_disks(fleet: Fl
     killed_at = int(time.time())
     eventually(lambda: int(time.time()) > killed_at)
     first, *others = (fleet.start(ephemeral=True, cluster_id=cluster_id) for _ in addresses)
+    assert "missing voters" not in run(tmp_path, f"recover --connect {first} --empty --longest-lease 1")
     run(tmp_path, f"recover --connect {first} --empty --longest-lease 1 --yes")
     fleet.await_voters(first, *others)
     check_recovered(fleet.running[others[0]], token, None)

@@ -112,3 +112,9 @@ def test_a_quorum_that_is_lost_during_the_check_is_reported_as_that(
 
     monkeypatch.setattr(check, "read_facts", read_facts)
     assert [each.kind for each in without_loop(check.find_problems(tenure_local, area))] == ["no_quorum"]
+
+
+def test_a_refused_voter_is_not_reported_as_stopped() -> None:
+    text = advice(GroupFacts(("a:1", "b:1", "c:1"), silent_s={"c:1": 999.0}, refusals={"c:1": "another secret"}))
+    assert "another secret" in text
+    assert "Start it" not in text

@@ -32,8 +32,8 @@ _UNITS_S: Final = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86_400}
 def aware_time(text: str, flag: str) -> datetime:
     hint = "for example, 2026-01-01T02:00:00Z or 2026-01-01T03:00:00+01:00"
     try:
-        # Python 3.10 does not accept the suffix Z.
-        found = datetime.fromisoformat(text.replace("Z", "+00:00"))
+        # Python 3.10 does not accept the suffix Z. Messages print times with the suffix UTC.
+        found = datetime.fromisoformat(text.replace(" UTC", "Z").replace("Z", "+00:00"))
     except ValueError:
         raise UsageError(f"{flag} must be a time in ISO 8601 format, got {text!r}", hint) from None
     if found.tzinfo is None:

@@ -44,6 +44,7 @@ class GroupFacts:
         awaited: without a quorum, the voters whose data none of the nodes has.
         leaderless_s: how long there has been no leader, or None if there is a quorum.
         silent_s: for each voter, how long it has not responded to the leader. Empty without a quorum.
+        refusals: for each node that is running but fails the handshake, the reason and the remedy.
         second_group: an address at which there is another group, or an empty string.
     """
 
@@ -57,6 +58,7 @@ class GroupFacts:
     awaited: tuple[str, ...] = ()
     leaderless_s: float | None = None
     silent_s: Mapping[str, float] = field(default_factory=dict)
+    refusals: Mapping[str, str] = field(default_factory=dict)
     replace_after_s: float = 0.0
     second_group: str = ""
 

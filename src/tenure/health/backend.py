@@ -140,6 +140,10 @@ def _recovery(group: GroupFacts) -> str:
 def _missing_voters(group: GroupFacts) -> Iterator[_Found]:
     for address, silent_s in group.silent_s.items():
         if silent_s > group.replace_after_s + MISSING_MARGIN_S:
+            if refusal := group.refusals.get(address):
+                message = f"Voter {address} is running but cannot connect, so the group tolerates fewer failures"
+                yield _Found("voter_missing", f"{message}: {refusal}.", silent_s, address)
+                continue
             if not group.wanted_voters:
                 remedy = f"if it is permanently lost, replace it with 'tenure members add' and 'remove {address}'"
             elif group.spares:

@@ -22,8 +22,8 @@ async def answer(coordinator: AsyncCoordinator, params: dict[str, Any]) -> dict[
     """Record an answer to the incident with this ``id``. Raises UsageError if the request is invalid."""
     try:
         id, text = int(params["id"]), params["restored_to"]
-        # Python 3.10 does not accept the suffix Z.
-        restored_to = datetime.fromisoformat(text.replace("Z", "+00:00")) if text else None
+        # Python 3.10 does not accept the suffix Z. Messages print times with the suffix UTC.
+        restored_to = datetime.fromisoformat(text.replace(" UTC", "Z").replace("Z", "+00:00")) if text else None
     except ValueError:
         raise UsageError("id must be a number, and restored_to a time such as 2026-01-01T02:00:00Z") from None
     await coordinator.jobs.answer_incident(params["answer"], restored_to=restored_to, id=id)

@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from tenure.cluster.group.succession import decide, yields
+from tenure.cluster.group.forming import why_spare_waits
+from tenure.cluster.group.succession import decide, last_voters, yields
 from tenure.cluster.protocol.status import LogEnd, Report
 
 pytestmark = pytest.mark.quick
@@ -29,7 +30,7 @@ def stayed(name: str, voters: str) -> Report:
 @pytest.mark.parametrize("me", [moved("c"), Report("spare", b"s", OLD), Report("newcomer", b"s")])
 def test_waiting_replica_names_the_last_voters(me: Report) -> None:
     why = str(decide(me, [moved("a", "ab", position=(1, 6))]).waiting)
-    assert "last voters were a, b, and no running replica has the data of b" in why
+    assert "last known voters were a, b, and no running replica has the data of b" in why
     assert "tenure recover" in why
 
 
@@ -64,3 +65,18 @@ def test_recovery_by_command_takes_precedence() -> None:
 def test_replica_that_was_being_added_yields_despite_its_longer_log() -> None:
     successor = Report("x", b"x", NEW, (OLD,), inherited=(LogEnd(OLD, 1, 4),))
     assert yields(moved("d", "abcd"), successor, led=False)
+
+
+@pytest.mark.parametrize(("voters", "index", "awaited"), [("abc", 7, "c"), ("abc", 4, "b, c"), ("ab", 7, "")])
+def test_voter_that_set_a_later_log_aside_is_not_awaited(voters: str, index: int, awaited: str) -> None:
+    stale = stayed("a", voters)
+    removed = Report("b", b"spare", OLD, voters=3, set_aside=LogEnd(OLD, 1, index))
+    assert f"has the data of {awaited or 'its last voters'}" in str(decide(stale, [removed]).waiting)
+    found = last_voters(stale, [removed])
+    assert ", ".join(address for address in found if not found[address]) == awaited
+    assert bool(found) == bool(awaited)
+
+
+def test_spare_names_the_voters_that_it_knows() -> None:
+    assert why_spare_waits("b", ["b", "c"]).detail.endswith("voters were c")
+    assert "the last one to stop" in str(why_spare_waits("b", []))

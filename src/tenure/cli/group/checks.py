@@ -83,7 +83,11 @@ def _gather(args: argparse.Namespace) -> GroupState:
 
 def _unchecked(state: GroupState) -> Iterator[Finding]:
     for address in state.unchecked:
-        yield Finding("notice", f"node {address} did not respond, so it was not checked", "start it if it is down")
+        refusals = (node.peer_refusals.get(address) for node in state.nodes.values())
+        if refusal := next(filter(None, refusals), None):
+            yield Finding("notice", f"node {address} is running but cannot connect, so it was not checked", refusal)
+        else:
+            yield Finding("notice", f"node {address} did not respond, so it was not checked", "start it if it is down")
 
 
 def _number_of_members(state: GroupState) -> Iterator[Finding]:
@@ -109,7 +113,9 @@ def _settings(state: GroupState) -> Iterator[Finding]:
         wanted = node.report.wanted_voters
         if state.voters and wanted != state.voters:
             text = f"{address} is configured for {_kind(wanted)}, but follows {_kind(state.voters)}"
-            yield Finding("warning", text, f"start it with --discover and --voters {state.voters}")
+            count = state.voters
+            remedy = f"pass discover= and voters={count} to join(), or start it with --discover and --voters {count}"
+            yield Finding("warning", text, remedy)
         elif address in state.others and not wanted:
             text = f"{address} is not a member, so it works as a client"
             yield Finding("notice", text, "nothing needs to be done, and you can stop it at any time")

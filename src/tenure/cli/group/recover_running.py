@@ -51,7 +51,8 @@ def execute(args: argparse.Namespace) -> int:
     if args.json:
         emit_json({"done": args.yes, **result})
     elif not args.yes:
-        emit("nothing was changed; make sure that the missing voters are stopped, and run it again with --yes\n")
+        others = "the missing voters" if result["missing"] else "any replicas that are not listed above"
+        emit(f"nothing was changed; make sure that {others} are stopped, and run it again with --yes\n")
     return int(bool(result.get("not_added")))
 
 
