@@ -147,6 +147,7 @@ class Billing:
         self._results: set[str] = set()
         self._refuses, self._retry_after = {2}, retry_after
         self._hangs = {(1, "before"), (3, "after")} if "timeout" in options else set()
+        self.has_hung = False
         self.hang_ends = threading.Event()
         self._terms: dict[str, Any] = {"key_ttl": DAY} if kind == "idempotent" else {}
         if kind == "has a lookup":
@@ -169,6 +170,7 @@ class Billing:
     def _hang(self, who: int, when: str) -> None:
         if (who, when) in self._hangs:
             self._hangs.remove((who, when))
+            self.has_hung = True
             assert isinstance(self.coordinator, FakeCoordinator)
             self.coordinator.clock.advance(TIMEOUT_S + 1)
             assert self.hang_ends.wait(60)
@@ -266,9 +268,14 @@ def by_calls_of_run_with_threads(billing: Billing) -> None:
 
     def work() -> None:
         billing.hang_ends.clear()
+        billing.has_hung = False
         with billing.faults.one_process():
             try:
                 billing.job.run("night")
+            except tenure.Unavailable:
+                # A hanging call advances the clock, so a read for another item that is in flight times out.
+                if not billing.has_hung:
+                    raise
             finally:
                 billing.hang_ends.set()
 
@@ -427,7 +434,9 @@ def test_fault_anywhere_among_concurrent_items_charges_each_customer_once(
 @pytest.mark.campaign
 @pytest.mark.timeout(1200)
 def test_every_pair_of_crashes_among_concurrent_items_charges_each_customer_once(faults: Faults) -> None:
-    assert count_cases(plain, faults, by_calls_of_run_with_threads, "neither", LOOP, 2, item_concurrency=3) > 400
+    assert (
+        count_cases(FakeCoordinator, faults, by_calls_of_run_with_threads, "neither", LOOP, 2, item_concurrency=3) > 400
+    )
 
 
 @pytest.mark.parametrize(("error", "kind"), FAULTS_AND_KINDS)
