@@ -10,6 +10,7 @@ import pytest
 
 import tenure
 from tenure.electors import leader as leaders
+from tenure.electors.background import background
 from tenure.testing import eventually
 
 pytestmark = pytest.mark.quick
@@ -55,10 +56,20 @@ def test_error_while_stopping_is_logged(tenure_local: tenure.Coordinator, caplog
     eventually(lambda: "flush failed" in caplog.text)
 
 
-def test_function_can_close_its_own_service(tenure_local: tenure.Coordinator) -> None:
+def test_function_can_close_its_own_service_before_start_has_returned(
+    tenure_local: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    wait = type(background()).wait
+
+    def return_late(*arguments: Any) -> None:
+        wait(*arguments)
+        eventually(lambda: service.closed, 30)
+
     service: Any = tenure.leader(tenure_local, "consumer")(lambda stop: service.close())
-    service.start()
-    eventually(lambda: service.closed and tenure_local.state("consumer").status == "free")
+    with monkeypatch.context() as patch:
+        patch.setattr(type(background()), "wait", return_late)
+        service.start()
+    eventually(lambda: tenure_local.state("consumer").status == "free")
 
 
 def test_coroutine_is_cancelled_when_serving_ends(tenure_local: tenure.Coordinator) -> None:

@@ -82,7 +82,11 @@ class LeaderService:
 
     def start(self) -> None:
         """See ``AsyncLeaderService.start``. The service is also closed at interpreter exit."""
-        background().wait(self._inner.start())
+        background().wait(self._start())
+
+    async def _start(self) -> None:
+        # This finishes before the function can run, which may close the service at once.
+        await self._inner.start()
         self._started_in = this_process()
         background().closers[self] = self._inner.close
 
