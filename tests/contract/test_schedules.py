@@ -92,8 +92,10 @@ def test_pause_run_now_and_resume_apply_to_all_processes(pair: CoordinatorPair, 
     wait_five_periods()
     state = call(form, pair.one, "state", name)
     assert (len(due), state.paused, state.requested) == (count, True, False)
-    assert [run.due for run in state.runs] == due[::-1][: len(state.runs)]
-    assert {run.outcome for run in state.runs} == {"completed"}
+    # The newest run has no token if it was created, but not started, before the pause.
+    runs = state.runs if state.runs[0].token else state.runs[1:]
+    assert [run.due for run in runs] == due[::-1][: len(runs)]
+    assert {run.outcome for run in runs} == {"completed"}
 
     call(form, pair.other, "run_now", name)
     eventually(lambda: len(due) > count and pair.one.state(name, consistent=True).leader is None, 20)

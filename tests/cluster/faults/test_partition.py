@@ -99,15 +99,16 @@ def test_isolated_leader_steps_down_and_serves_nothing(group: LinkedGroup) -> No
 
 
 @pytest.mark.shows("A2")
-def test_partitioned_holder_learns_why_it_lost_its_lease(group: LinkedGroup) -> None:
+def test_partitioned_holder_learns_why_it_lost_its_lease(group: LinkedGroup, monkeypatch: pytest.MonkeyPatch) -> None:
     with tenure.connect(group.endpoints) as holder:
-        lease = holder.acquire("cut-off", lease_time=3.0, auto_extend=True)
+        # A pause of this process would take precedence as the reason.
+        monkeypatch.setattr(type(holder._backend.loop), "paused_s", lambda _: 0.0)
+        lease = holder.acquire("cut-off", lease_time=10.0, auto_extend=True)
         assert lease is not None
         for node in group.nodes:
             group.links.part(CLIENT, node.address)
         assert lease.lost.wait(20.0)
-        # If the machine paused this process in the meantime, that reason takes precedence.
-        assert lease.lost.reason in (tenure.errors.LossReason.UNREACHABLE, tenure.errors.LossReason.PAUSED)
+        assert lease.lost.reason is tenure.errors.LossReason.UNREACHABLE
         assert re.match(r"last renewed \d+\.\d s ago; 127\.0\.0\.1:\d+", lease.lost.detail), lease.lost.detail
         holder.close(limit=0)
 

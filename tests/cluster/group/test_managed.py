@@ -14,6 +14,7 @@ import tenure
 from tenure.cluster.group.messages import Offer
 from tenure.cluster.replica import replica as lifecycle
 from tenure.cluster.replica.replica import Replica
+from tenure.cluster.replica.replica_files import SUCCESSORS
 from tests.cluster.group.support import WITHIN_S, Fleet
 from tests.support import eventually
 from tests.support.nodes import free_ports
@@ -244,6 +245,7 @@ def test_closing_sibling_does_not_restart_a_node_that_was_let_go(
     shutdown = sibling._backend.shutdown
     shared: Any = shutdown.drain
     shutdown.announce()
+    eventually(lambda: SUCCESSORS not in shared.files._locks, WITHIN_S, "the sibling is closing")
     fleet.close(*addresses)
     with mock.patch.object(shared.files, "take_node", wraps=shared.files.take_node) as take_node:
         eventually(lambda: take_node.call_count > 1, WITHIN_S, "the sibling keeps getting the lock")
