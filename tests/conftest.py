@@ -39,7 +39,10 @@ for number in (signal.SIGQUIT, signal.SIGHUP):
         signal.signal(number, signal.SIG_DFL)
 
 # By default, Hypothesis fails a test if the machine stalls for a moment while it generates or runs an example.
-hypothesis.settings.register_profile("tenure", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow])
+# If the variable CI is set, it would also derandomize the tests, and so ignore the seed.
+hypothesis.settings.register_profile(
+    "tenure", derandomize=False, deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
+)
 hypothesis.settings.load_profile("tenure")
 # Hypothesis also tries the constants that it finds in the product's source, and has no setting against that. A fixed
 # seed would then give other examples after any commit.
