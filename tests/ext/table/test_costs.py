@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+import timeit
 from collections.abc import Callable
 from typing import Any
 
@@ -36,9 +37,8 @@ def fresh(**limits: int) -> LeaseTable:
 
 
 def ms_of(act: Callable[[], object]) -> float:
-    began = time.process_time_ns()
-    act()
-    return (time.process_time_ns() - began) / 1e6
+    """Return the CPU time of this thread alone. ``timeit`` also keeps garbage collections out of it."""
+    return 1000 * timeit.timeit(act, timer=time.thread_time, number=1)
 
 
 def claim(name: bytes, by: int, lease_ms: int) -> list[Any]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import random
+from functools import partial
 from typing import Any
 
 import pytest
@@ -89,6 +90,7 @@ def test_time_of_a_search_is_independent_of_the_records_above_its_level() -> Non
         table = fresh()
         table.apply(batch([place(b"k%d" % n, n + 1, b"q", n, int(n < count)) for n in range(count + 1)], 0, 1))
         assert table.queued(b"q", (0, b""), NUMBER_MAX, 0, 5, ())[0] == [(count, b"k%d" % count, 0)]
-        return ms_of(lambda: [table.queued(b"q", (0, b""), NUMBER_MAX, 0, 5, ()) for _ in range(5_000)])
+        search = partial(table.queued, b"q", (0, b""), NUMBER_MAX, 0, 5, ())
+        return min(ms_of(lambda: [search() for _ in range(5_000)]) for _ in range(3))
 
     assert search_ms(20_000) < 10 * search_ms(20) + 20
