@@ -77,7 +77,9 @@ def test_renewal_does_not_wait_behind_a_burst_of_calls(url: str, monkeypatch: py
             assert lease is not None
 
             def slow(store: MemoryStore, key: str, *rest: Any) -> tuple[bool, Seen]:
-                time.sleep(0.02)  # Simulate the latency to a distant server.
+                # The server is distant until enough renewals have passed, so the burst can last for over ten seconds.
+                if len(deadlines) <= 4:
+                    time.sleep(0.2)
                 if key.startswith("r/"):
                     deadlines.add(lease._state.deadline())
                 return real_swap(store, key, *rest)

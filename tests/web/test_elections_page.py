@@ -95,7 +95,7 @@ def test_a_dead_node_and_a_failing_leader_are_shown_and_then_the_lost_quorum(
     browser.screenshots("no-quorum-election")
     browser.press("Overview")
     browser.sees("#headline.bad", "The Raft group has no quorum")
-    browser.sees("#problems", f"Start {addresses[1]}, {addresses[2]}")
+    browser.sees("#problems", f"waiting for the data of {addresses[1]}, {addresses[2]}")
     browser.sees("#home-elections.stale", "as last read", "consumer")
     browser.screenshots("no-quorum")
 
