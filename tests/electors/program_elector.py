@@ -25,8 +25,8 @@ def emit(word: str) -> None:
 
 
 def work() -> None:
-    emit("begun")
     try:
+        emit("begun")
         time.sleep(60)
     finally:
         time.sleep(0.2)
@@ -34,8 +34,8 @@ def work() -> None:
 
 
 async def async_work() -> None:
-    emit("begun")
     try:
+        emit("begun")
         await asyncio.sleep(60)
     finally:
         await asyncio.sleep(0.2)
