@@ -10,8 +10,8 @@ import sys
 from typing import cast
 
 from tenure.cluster.platform.env import RealEnv
-from tenure.core.runtime.address import Address
-from tenure.core.runtime.env import new_loop
+from tenure.runtime.address import Address
+from tenure.runtime.env import new_loop
 
 
 class Echo(asyncio.Protocol):

@@ -18,7 +18,7 @@ from pathlib import Path
 from tenure.cluster.net.handshake import NONCE_BYTES, DialerHandshake
 from tenure.cluster.platform.ports import Hello, Welcome
 from tenure.cluster.protocol.codec import frame
-from tenure.core.runtime.address import Address
+from tenure.runtime.address import Address
 from tests.support import eventually
 from tests.support.nodes import NodeGroup
 

@@ -20,7 +20,7 @@ from bench.report import argument_parser, columns, print_line, surroundings
 from tenure.cluster.protocol.codec import frame, pack, unpack
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.protocol.limits import RECORDS_MAX_BYTES
-from tenure.core.runtime.address import Address
+from tenure.runtime.address import Address
 from tenure.testing import NodeGroup, NodeProcess, eventually
 from tests.cluster.faults.support_group import own_status
 

@@ -27,8 +27,8 @@ from bench.report import columns
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.protocol.codec import frame, pack, unpack
 from tenure.cluster.protocol.codes import Op
-from tenure.core.runtime.io_thread import IoThread
-from tenure.core.runtime.processes import SWITCH
+from tenure.runtime.io_thread import IoThread
+from tenure.runtime.processes import SWITCH
 from tenure.testing import NodeGroup, eventually, free_ports
 
 Show = Callable[[str, list[str]], None]

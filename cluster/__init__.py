@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from tenure.core.runtime import lazy
+from tenure.runtime import lazy
 
 __all__ = [
     "ClusterStatus",

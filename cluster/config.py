@@ -23,8 +23,8 @@ from tenure.cluster.protocol.limits import (
 )
 from tenure.cluster.storage import Durability, Storage, open_storage
 from tenure.core.arguments import Seconds, flag, timeout_s
-from tenure.core.errors import UsageError
-from tenure.core.runtime.address import Address
+from tenure.runtime.address import Address
+from tenure.runtime.errors import UsageError
 
 READY_TIMEOUT_S: Final = 30.0
 REPLACE_AFTER_MIN_S: Final = 1.0

@@ -14,8 +14,8 @@ from tenure.cluster.protocol.limits import FORMAT_LEVEL
 from tenure.cluster.protocol.status import MemberStatus, NodeStatus
 from tenure.cluster.server.handlers import NO_GROUP
 from tenure.cluster.server.server import Server
-from tenure.core.errors import CoordinationError
-from tenure.core.runtime.io_thread import IoThread
+from tenure.runtime.errors import CoordinationError
+from tenure.runtime.io_thread import IoThread
 
 LOCAL_ADDRESS = "local"
 

@@ -19,7 +19,7 @@ _GROUP: pytest.StashKey[NodeGroup] = pytest.StashKey()
 
 
 def _end(coordinator: Coordinator) -> None:
-    from tenure.core.runtime import logs
+    from tenure.runtime import logs
 
     coordinator.close(limit=0)
     # Flush the coordinator's log records now, so that pytest does not attribute them to the next test.

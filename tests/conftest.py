@@ -20,7 +20,7 @@ from hypothesis.internal import constants_ast
 from hypothesis.internal.conjecture import providers
 
 import pytest_tenure
-from tenure.core.runtime import logs
+from tenure.runtime import logs
 from tests.support import stalls, tiers
 from tests.support.fake_time import repeatable_fake_time as repeatable_fake_time
 from tests.support.orphans import adopt_orphans as adopt_orphans

@@ -14,11 +14,11 @@ from typing import NamedTuple
 import tenure
 from tenure.cluster.protocol.limits import RECORDS_MAX_BYTES
 from tenure.core.limits import FULL_THRESHOLD
-from tenure.core.runtime.steps import without_loop
 from tenure.jobs import Run
-from tenure.jobs.capacity import SHARE_FACTOR
 from tenure.jobs.storage import JobStorage, queues
+from tenure.jobs.storage.capacity import SHARE_FACTOR
 from tenure.jobs.sweep import DETAILS_KEPT, SHRINK_AFTER_ATTEMPTS
+from tenure.runtime.steps import without_loop
 from tenure.testing import NodeGroup, eventually
 
 JOB = "send-receipt"

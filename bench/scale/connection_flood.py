@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 
 from tenure.cluster.protocol.codec import frame, pack
 from tenure.cluster.protocol.limits import PROTOCOL_VERSION
-from tenure.core.runtime.env import boot_clock
+from tenure.runtime.env import boot_clock
 from tests.cluster.net.attackers import call
 
 TICK_S = 0.1

@@ -17,7 +17,7 @@ import tenure
 from bench.scale.connection_flood import ConnectionFlood
 from tenure.cluster.platform.sockets import allow_descriptors
 from tenure.cluster.protocol.limits import UNAUTHENTICATED_MAX
-from tenure.core.runtime.env import boot_clock
+from tenure.runtime.env import boot_clock
 from tests.cluster.net.attackers import (
     call,
     half_open,

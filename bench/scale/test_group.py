@@ -13,7 +13,7 @@ import pytest
 import tenure
 from tenure.cluster.client.renewal import RENEW_SPREAD, RenewSessionRequest
 from tenure.core.lease_state import RENEW_AT
-from tenure.core.runtime.env import boot_clock
+from tenure.runtime.env import boot_clock
 from tests.cluster.net.proc_counters import cpu_times_of
 from tests.cluster.test_many_leases import acquire_many
 from tests.simulation.cluster import test_bounded_growth

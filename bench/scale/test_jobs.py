@@ -10,8 +10,8 @@ import pytest
 
 import tenure
 from tenure.core.limits import FULL_THRESHOLD
-from tenure.core.runtime.steps import without_loop
 from tenure.jobs.storage import JobStorage
+from tenure.runtime.steps import without_loop
 from tenure.testing import FakeCoordinator
 from tests.integrations.test_django_examples import project, servers_of
 from tests.jobs import test_job_harm, test_jobs, test_queue, test_search, test_sweep

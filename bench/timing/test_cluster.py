@@ -11,7 +11,7 @@ import pytest
 
 import tenure
 from tenure.cluster.config import ELECTIONS
-from tenure.core.runtime.env import boot_clock
+from tenure.runtime.env import boot_clock
 from tests.cli import test_guard, test_lock
 from tests.cli.test_lock import locks
 from tests.cluster import test_killed_leader, test_prefork

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure.core.runtime.io_thread import JOIN_S
+from tenure.runtime.io_thread import JOIN_S
 from tests.core.test_killed_holders import Holder, next_grant
 from tests.core.test_processes import CLOSABLE, KEEPERS, close_in_a_finalizer
 from tests.stores.support_memory import held

@@ -21,9 +21,9 @@ from tenure.cluster.client.replies import Grant, Reply
 from tenure.cluster.client.watch_events import previous_lease
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.core.arguments import AcquireSpec
-from tenure.core.errors import CoordinationError, LossReason, closing_error
 from tenure.core.lease_state import LeaseSession, LeaseState, local_deadline
-from tenure.core.runtime.waiters import TaskWaiter
+from tenure.runtime.errors import CoordinationError, LossReason, closing_error
+from tenure.runtime.waiters import TaskWaiter
 
 # The client measures a lease's deadline from when it sent the last message that the Raft leader received before the
 # grant. That message may be a ping from a second earlier, which makes the lease look shorter than it is. If the

@@ -32,18 +32,13 @@ from tenure.core import arguments
 from tenure.core.arguments import AcquireSpec
 from tenure.core.backend import TIMEOUT_S, Backend, EventPage, Grants, Loss, Page, Steps, Write
 from tenure.core.candidates import Candidacy, CandidateInfo, Candidates, Strategy
-from tenure.core.errors import CoordinationError, LossReason, Unavailable
 from tenure.core.facts import BackendFacts
 from tenure.core.held_leases import HeldLeases
 from tenure.core.index import Indexed, QueueSize, Taken, Want
 from tenure.core.lease_state import LeaseSession, LeaseState
 from tenure.core.limits import NODE_ID_MAX_BYTES
 from tenure.core.promises import Promises
-from tenure.core.runtime.call_loop import Call
-from tenure.core.runtime.env import default_node_id
-from tenure.core.runtime.io_thread import IoThread
-from tenure.core.runtime.processes import can_monitor, own_mark
-from tenure.core.runtime.shutdown import Shutdown
+from tenure.core.shutdown import Shutdown
 from tenure.core.values import (
     ClusterStatus,
     ExtendOutcome,
@@ -54,6 +49,11 @@ from tenure.core.values import (
     Outcome,
     Record,
 )
+from tenure.runtime.call_loop import Call
+from tenure.runtime.env import default_node_id
+from tenure.runtime.errors import CoordinationError, LossReason, Unavailable
+from tenure.runtime.io_thread import IoThread
+from tenure.runtime.processes import can_monitor, own_mark
 
 T = TypeVar("T")
 

@@ -13,7 +13,7 @@ from tenure.cluster.client.link.connector import Connector
 from tenure.cluster.client.link.direct import NodeAnswers, ask_nodes
 from tenure.cluster.platform.ports import Env
 from tenure.cluster.protocol.status import NodeStatus
-from tenure.core.errors import CoordinationError, Unavailable
+from tenure.runtime.errors import CoordinationError, Unavailable
 
 
 def leads(status: NodeStatus) -> bool:

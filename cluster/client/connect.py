@@ -17,10 +17,10 @@ from tenure.cluster.net.secrets import Secret, Secrets
 from tenure.cluster.net.tls import Credentials, Tls
 from tenure.cluster.protocol.codes import Op
 from tenure.core import arguments
-from tenure.core.errors import UsageError
-from tenure.core.runtime import logs
-from tenure.core.runtime.env import check_threads
-from tenure.core.runtime.processes import can_monitor, own_mark
+from tenure.runtime import logs
+from tenure.runtime.env import check_threads
+from tenure.runtime.errors import UsageError
+from tenure.runtime.processes import can_monitor, own_mark
 
 _PING: Final = Operation("connect", (int(Op.PING),), nothing, anywhere=True)
 

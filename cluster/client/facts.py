@@ -19,8 +19,8 @@ from tenure.cluster.client.rows import is_responsive, records_share
 from tenure.cluster.group.succession import last_voters
 from tenure.cluster.platform.ports import Env
 from tenure.cluster.protocol.status import NodeStatus
-from tenure.core.errors import CoordinationError, closing_error
 from tenure.core.facts import BackendFacts, GroupFacts, NodeFacts
+from tenure.runtime.errors import CoordinationError, closing_error
 
 # The check asks at most this many nodes, voters first, so that its cost does not grow with the number of spares.
 NODES_ASKED_MAX: Final = 16

@@ -12,8 +12,8 @@ from tenure.cluster.protocol.codes import Op, Push
 from tenure.cluster.protocol.maps import from_map
 from tenure.cluster.protocol.status import NodeStatus
 from tenure.core.backend import NO_DRAIN, TIMEOUT_S, Loss
-from tenure.core.errors import Unavailable
-from tenure.core.runtime.call_loop import Call
+from tenure.runtime.call_loop import Call
+from tenure.runtime.errors import Unavailable
 
 REFRESH_INTERVAL_S: Final = 60.0
 # A drain is considered over if no notification has arrived for this long.

@@ -12,11 +12,11 @@ from tenure.cluster.client.link.request import Request
 from tenure.cluster.client.operations import CallerRequest
 from tenure.cluster.client.replies import Reply
 from tenure.cluster.protocol.codes import Op, Status
-from tenure.core.errors import LossReason, closing_error, lost_error
 from tenure.core.held_leases import HeldLeases
 from tenure.core.lease_state import RENEW_AT, LeaseSession, LeaseState, local_deadline
-from tenure.core.runtime import logs
 from tenure.core.values import Extended, NotHeld, Outcome, Unknown
+from tenure.runtime import logs
+from tenure.runtime.errors import LossReason, closing_error, lost_error
 
 logger = logs.Logger(__name__)
 

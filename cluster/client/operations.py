@@ -17,9 +17,9 @@ from tenure.cluster.protocol.limits import LEASES_PAGE_MAX, VOTER_COUNTS
 from tenure.cluster.protocol.maps import from_map
 from tenure.cluster.protocol.status import NodeStatus
 from tenure.core.backend import Page
-from tenure.core.errors import UsageError, closing_error
-from tenure.core.runtime.address import Address
 from tenure.core.values import LeaderGroupState, LeaseInfo
+from tenure.runtime.address import Address
+from tenure.runtime.errors import UsageError, closing_error
 
 T = TypeVar("T")
 

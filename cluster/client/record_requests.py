@@ -15,8 +15,8 @@ from tenure.cluster.client.operations import Operation, OperationRequest
 from tenure.cluster.client.replies import Reply
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.core.backend import Write
-from tenure.core.errors import CoordinationError, fenced_error, version_error
 from tenure.core.values import Record
+from tenure.runtime.errors import CoordinationError, fenced_error, version_error
 
 
 class WriteRequest(OperationRequest):

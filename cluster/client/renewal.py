@@ -25,11 +25,11 @@ from tenure.cluster.client.link.request import Request
 from tenure.cluster.client.replies import Reply
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.core.arguments import AcquireSpec
-from tenure.core.errors import CoordinationError, LossReason
 from tenure.core.held_leases import HeldLeases
 from tenure.core.lease_state import RENEW_AT, TIMED_OUT, LeaseState, counted_from, local_deadline
-from tenure.core.runtime import logs
-from tenure.core.runtime.env import Timer
+from tenure.runtime import logs
+from tenure.runtime.env import Timer
+from tenure.runtime.errors import CoordinationError, LossReason
 
 logger = logs.Logger(__name__)
 

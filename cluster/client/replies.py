@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from tenure.cluster.protocol.codes import LimitCode, Status
-from tenure.core.errors import CoordinationError, Indeterminate, ProtocolError, Unavailable, UsageError
+from tenure.runtime.errors import CoordinationError, Indeterminate, ProtocolError, Unavailable, UsageError
 
 Reply = list[Any]
 

@@ -15,7 +15,7 @@ from tenure.cluster.client.link.request import Request, RequestState
 from tenure.cluster.client.replies import Reply
 from tenure.cluster.client.watch_events import read_page
 from tenure.cluster.protocol.codes import Op, Status
-from tenure.core.errors import closing_error
+from tenure.runtime.errors import closing_error
 
 # A watch never times out, but every request needs a deadline. The deadline is extended by this many seconds whenever it
 # is reached.

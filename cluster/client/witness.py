@@ -3,7 +3,7 @@
 When a client dies, another process on the same machine notifies the Raft leader, which frees the client's leases
 immediately. When the Raft leader itself dies, the same kind of report triggers an election.
 
-``docs/guarantees.md`` describes the guarantee, and ``src/tenure/core/runtime/processes.py`` implements the detection.
+``docs/guarantees.md`` describes the guarantee, and ``src/tenure/runtime/processes.py`` implements the detection.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.protocol.maps import from_map
 from tenure.cluster.protocol.operations import BOOT_KEY_PREFIX
 from tenure.cluster.protocol.status import NodeStatus
-from tenure.core.runtime import logs
-from tenure.core.runtime.processes import ProcessMonitor
+from tenure.runtime import logs
+from tenure.runtime.processes import ProcessMonitor
 
 logger = logs.Logger(__name__)
 

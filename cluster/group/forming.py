@@ -16,7 +16,7 @@ from tenure.cluster.group import succession
 from tenure.cluster.group.policy import Spare, best_spare
 from tenure.cluster.protocol.codec import pack
 from tenure.cluster.protocol.status import Report
-from tenure.core.errors import CoordinationError, Unavailable
+from tenure.runtime.errors import CoordinationError, Unavailable
 
 
 class Survey(NamedTuple):

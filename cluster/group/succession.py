@@ -19,7 +19,7 @@ from typing import Final, Literal, NamedTuple
 
 from tenure.cluster.protocol.limits import PREDECESSORS_MAX
 from tenure.cluster.protocol.status import Report
-from tenure.core.errors import CoordinationError, Unavailable
+from tenure.runtime.errors import CoordinationError, Unavailable
 
 _IF_LOST: Final = "if that data is permanently lost, see 'tenure recover --help'"
 

@@ -16,11 +16,11 @@ from tenure.cluster.net.stream import Stream
 from tenure.cluster.net.tls import Credentials
 from tenure.cluster.platform.ports import Connection, Env, Hello, Welcome
 from tenure.cluster.protocol.limits import OUTPUT_BUFFER_MAX_BYTES
-from tenure.core.errors import CoordinationError
-from tenure.core.runtime import logs
-from tenure.core.runtime.address import Address
-from tenure.core.runtime.env import is_closed_loop
-from tenure.core.runtime.forks import release_after_fork
+from tenure.runtime import logs
+from tenure.runtime.address import Address
+from tenure.runtime.env import is_closed_loop
+from tenure.runtime.errors import CoordinationError
+from tenure.runtime.forks import release_after_fork
 
 logger = logs.Logger(__name__)
 

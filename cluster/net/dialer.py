@@ -11,10 +11,10 @@ from tenure.cluster.net.handshake import ROUTINE_CODES, Refused
 from tenure.cluster.net.handshake_stream import HandshakeStream
 from tenure.cluster.platform.ports import Env
 from tenure.cluster.protocol.limits import HANDSHAKE_TIMEOUT_S
-from tenure.core.errors import UsageError
-from tenure.core.runtime import logs
-from tenure.core.runtime.address import Address
-from tenure.core.runtime.env import Timer
+from tenure.runtime import logs
+from tenure.runtime.address import Address
+from tenure.runtime.env import Timer
+from tenure.runtime.errors import UsageError
 
 RETRY_MIN_S: Final = 0.05
 RETRY_MAX_S: Final = 1.0

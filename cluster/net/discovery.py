@@ -9,9 +9,9 @@ from typing import Final
 from tenure.cluster.net.tls import Credentials
 from tenure.cluster.platform.ports import Env
 from tenure.cluster.platform.resolver import is_numeric
-from tenure.core.errors import UsageError
-from tenure.core.runtime import logs
-from tenure.core.runtime.address import Address
+from tenure.runtime import logs
+from tenure.runtime.address import Address
+from tenure.runtime.errors import UsageError
 
 logger = logs.Logger(__name__)
 

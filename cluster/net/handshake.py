@@ -38,9 +38,9 @@ from tenure.cluster.net.tls import TlsSession
 from tenure.cluster.platform.ports import Hello, Welcome
 from tenure.cluster.protocol.codec import pack, unpack
 from tenure.cluster.protocol.limits import FIRST_FORMAT_LEVEL, FORMAT_LEVEL_MAX, HANDSHAKE_MAX_BYTES, PROTOCOL_VERSION
-from tenure.core.errors import AuthenticationError, CoordinationError, ProtocolError, UsageError
 from tenure.core.limits import NODE_ID_MAX_BYTES
-from tenure.core.runtime.address import Address
+from tenure.runtime.address import Address
+from tenure.runtime.errors import AuthenticationError, CoordinationError, ProtocolError, UsageError
 
 MAGIC: Final = "tenure"
 NONCE_BYTES: Final = 32

@@ -13,7 +13,7 @@ from tenure.cluster.net.tls import Credentials, TlsFailure, TlsSession
 from tenure.cluster.platform.ports import Env, Hello
 from tenure.cluster.protocol.codec import frame
 from tenure.cluster.protocol.limits import HANDSHAKE_MAX_BYTES, TLS_HANDSHAKE_MAX_BYTES
-from tenure.core.runtime.address import Address
+from tenure.runtime.address import Address
 
 _PREFIX: Final = 4
 # The first two bytes of a TLS handshake. As the start of a frame length, they far exceed every size limit.

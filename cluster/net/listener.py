@@ -9,9 +9,9 @@ from typing import Final
 
 from tenure.cluster.net.secrets import Secrets
 from tenure.cluster.platform.ports import Env, InUse, Listener
-from tenure.core.errors import UsageError
-from tenure.core.runtime import logs
-from tenure.core.runtime.address import Address
+from tenure.runtime import logs
+from tenure.runtime.address import Address
+from tenure.runtime.errors import UsageError
 
 PROBE_TIMEOUT_S: Final = 1.0
 

@@ -25,10 +25,10 @@ from tenure.cluster.platform.ports import Env, Hello, boot_of
 from tenure.cluster.protocol.codec import frame
 from tenure.cluster.protocol.limits import PEER_FRAME_MAX_BYTES, PEER_OUTPUT_BUFFER_MAX_BYTES
 from tenure.cluster.protocol.operations import BOOT_KEY_PREFIX, ID_BYTES
-from tenure.core.errors import CoordinationError
-from tenure.core.runtime import logs
-from tenure.core.runtime.address import Address
-from tenure.core.runtime.env import Timer
+from tenure.runtime import logs
+from tenure.runtime.address import Address
+from tenure.runtime.env import Timer
+from tenure.runtime.errors import CoordinationError
 
 PING_INTERVAL_S: Final = 1.0
 PEER_TIMEOUT_S: Final = 3.5

@@ -8,8 +8,8 @@ from typing import Final, cast
 
 from tenure.cluster.net.listener import open_listener
 from tenure.cluster.platform.ports import Env, Listener
-from tenure.core.runtime.address import Address
-from tenure.core.runtime.env import Timer
+from tenure.runtime.address import Address
+from tenure.runtime.env import Timer
 
 REQUEST_MAX_BYTES: Final = 8 << 10
 REQUEST_TIMEOUT_S: Final = 10.0

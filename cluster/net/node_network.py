@@ -18,9 +18,9 @@ from tenure.cluster.net.secrets import SECRET_MIN_BYTES, Secrets
 from tenure.cluster.net.tls import Credentials
 from tenure.cluster.platform.ports import Connection, Env, Hello, Listener, Welcome
 from tenure.cluster.protocol.limits import CLIENTS_OUTPUT_MAX_BYTES, CONNECTIONS_MAX
-from tenure.core.errors import UsageError
-from tenure.core.runtime import logs
-from tenure.core.runtime.address import Address
+from tenure.runtime import logs
+from tenure.runtime.address import Address
+from tenure.runtime.errors import UsageError
 
 logger = logs.Logger(__name__)
 

@@ -8,7 +8,7 @@ from typing import Final
 from tenure.cluster.net.handshake_stream import HandshakeStream
 from tenure.cluster.platform.ports import Env
 from tenure.cluster.protocol.limits import HANDSHAKE_TIMEOUT_S, UNAUTHENTICATED_MAX
-from tenure.core.runtime.env import Timer
+from tenure.runtime.env import Timer
 
 # Long enough for the two round trips of a handshake on a local network.
 GRACE_S: Final = 0.05

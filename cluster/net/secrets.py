@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from tenure.cluster.platform.files import read_file
-from tenure.core.errors import UsageError
+from tenure.runtime.errors import UsageError
 
 ROLES: Final = ("peer", "client", "admin")
 SECRET_MIN_BYTES: Final = 16

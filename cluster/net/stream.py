@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from tenure.cluster.net.tls import TlsSession
 from tenure.cluster.platform.ports import Env
-from tenure.core.runtime import logs
+from tenure.runtime import logs
 
 logger = logs.Logger(__name__)
 

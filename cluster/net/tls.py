@@ -23,9 +23,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from tenure.cluster.net.certificates import Certificate, read_certificates, with_authority
-from tenure.core.errors import UsageError
-from tenure.core.runtime import logs
-from tenure.core.runtime.env import Timers, boot_clock
+from tenure.runtime import logs
+from tenure.runtime.env import Timers, boot_clock
+from tenure.runtime.errors import UsageError
 
 logger = logs.Logger(__name__)
 

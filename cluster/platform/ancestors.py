@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from tenure.core.runtime.forks import PerProcess
+from tenure.runtime.forks import PerProcess
 
 # Has a word "replica:pid" for each call of ``join`` whose coordinator is open.
 VARIABLE: Final = "_TENURE_JOINED"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from tenure.core.runtime.switches import switch_is_on
+from tenure.runtime.switches import switch_is_on
 
 
 class Reference:

@@ -17,11 +17,11 @@ from tenure.cluster.platform.files import RealDisk
 from tenure.cluster.platform.ports import Disk, Listener, SyncThread
 from tenure.cluster.platform.resolver import Resolver
 from tenure.cluster.platform.sockets import SocketListener, is_local, open_sockets, set_options, source_address
-from tenure.core.runtime import logs
-from tenure.core.runtime.address import Address
-from tenure.core.runtime.env import LoopEnv
-from tenure.core.runtime.forks import exit_forked_child, release_connection_after_fork
-from tenure.core.runtime.threads import DaemonThread, call_user_code
+from tenure.runtime import logs
+from tenure.runtime.address import Address
+from tenure.runtime.env import LoopEnv
+from tenure.runtime.forks import exit_forked_child, release_connection_after_fork
+from tenure.runtime.threads import DaemonThread, call_user_code
 
 T = TypeVar("T")
 

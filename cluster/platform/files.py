@@ -14,8 +14,8 @@ from typing import Final
 
 from tenure.cluster._file import WritableFile
 from tenure.cluster.platform.ports import File
-from tenure.core.errors import CoordinationError, UsageError
-from tenure.core.runtime.forks import release_after_fork
+from tenure.runtime.errors import CoordinationError, UsageError
+from tenure.runtime.forks import release_after_fork
 
 BEFORE_RECOVERY_SUFFIX: Final = ".before-recover"
 RECOVERED_SUFFIX: Final = ".recovered"

@@ -14,9 +14,9 @@ from typing import Any, Literal, Protocol, TypeVar
 
 from tenure.cluster.protocol.limits import FORMAT_LEVEL
 from tenure.cluster.protocol.status import NodeStatus
-from tenure.core.errors import CoordinationError, UsageError
-from tenure.core.runtime.address import Address
-from tenure.core.runtime.env import Timers
+from tenure.runtime.address import Address
+from tenure.runtime.env import Timers
+from tenure.runtime.errors import CoordinationError, UsageError
 
 T = TypeVar("T")
 

@@ -17,12 +17,12 @@ import socket
 from collections.abc import Callable, Iterable
 from typing import Final, TypeVar
 
-from tenure.core.errors import UsageError
-from tenure.core.runtime import logs
-from tenure.core.runtime.address import Address
-from tenure.core.runtime.env import boot_clock
-from tenure.core.runtime.forks import PerProcess
-from tenure.core.runtime.threads import DaemonThread
+from tenure.runtime import logs
+from tenure.runtime.address import Address
+from tenure.runtime.env import boot_clock
+from tenure.runtime.errors import UsageError
+from tenure.runtime.forks import PerProcess
+from tenure.runtime.threads import DaemonThread
 
 T = TypeVar("T")
 

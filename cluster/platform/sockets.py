@@ -20,9 +20,9 @@ import stat
 from collections.abc import Callable
 from typing import Any, Final
 
-from tenure.core.runtime import logs
-from tenure.core.runtime.address import Address
-from tenure.core.runtime.forks import release_after_fork
+from tenure.runtime import logs
+from tenure.runtime.address import Address
+from tenure.runtime.forks import release_after_fork
 
 ACCEPT_RETRY_S: Final = 0.05
 ACCEPT_RETRY_MAX_S: Final = 1.0

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from tenure.cluster.protocol.limits import ELECTION_TIMEOUT_MAX_S, ELECTION_TIMEOUT_MIN_S, HEARTBEAT_S
-from tenure.core.errors import UsageError
+from tenure.runtime.errors import UsageError
 
 ENTRY_MAX_BYTES: Final = 4 << 20
 """Maximum size of one command. The server's largest batch is BATCH_MAX_BYTES plus one operation."""

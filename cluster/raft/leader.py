@@ -20,7 +20,7 @@ from tenure.cluster.raft.runtime import Runtime
 from tenure.cluster.raft.snapshots import SnapshotSender
 from tenure.cluster.storage import INDEX, TERM, Entry
 from tenure.core.limits import CLOCK_DRIFT
-from tenure.core.runtime import logs
+from tenure.runtime import logs
 
 logger = logs.Logger(__name__)
 

@@ -13,7 +13,7 @@ from tenure.cluster.raft.members import Members
 from tenure.cluster.raft.progress import Peer
 from tenure.cluster.raft.pysyncobj_engine import PysyncobjEngine
 from tenure.cluster.raft.runtime import Runtime
-from tenure.core.runtime import logs
+from tenure.runtime import logs
 
 logger = logs.Logger(__name__)
 

@@ -24,7 +24,7 @@ from tenure.cluster.raft.progress import Peer
 from tenure.cluster.raft.pysyncobj_engine import PysyncobjEngine
 from tenure.cluster.raft.raft_log import RaftLog
 from tenure.cluster.raft.runtime import Runtime
-from tenure.core.runtime import logs
+from tenure.runtime import logs
 
 logger = logs.Logger(__name__)
 

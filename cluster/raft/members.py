@@ -14,8 +14,8 @@ from tenure.cluster._peer import MembersFields
 from tenure.cluster.raft.formats import MemberList, decode_member_list, encode_member_list, is_member_list
 from tenure.cluster.raft.progress import Peer
 from tenure.cluster.raft.runtime import Runtime
-from tenure.core.errors import UsageError
-from tenure.core.runtime import logs
+from tenure.runtime import logs
+from tenure.runtime.errors import UsageError
 
 logger = logs.Logger(__name__)
 

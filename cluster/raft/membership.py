@@ -28,8 +28,8 @@ from tenure.cluster.raft.pysyncobj_engine import PysyncobjEngine
 from tenure.cluster.raft.raft_log import RaftLog
 from tenure.cluster.raft.runtime import Runtime
 from tenure.cluster.storage import TERM, Meta
-from tenure.core.errors import UsageError
-from tenure.core.runtime import logs
+from tenure.runtime import logs
+from tenure.runtime.errors import UsageError
 
 logger = logs.Logger(__name__)
 

@@ -31,8 +31,8 @@ from tenure.cluster.raft.snapshots import Compaction, SnapshotReceiver, Snapshot
 from tenure.cluster.storage import Storage
 from tenure.cluster.storage.journal import Journal
 from tenure.cluster.storage.segments import SegmentLog
-from tenure.core.runtime import logs
-from tenure.core.runtime.env import Timer
+from tenure.runtime import logs
+from tenure.runtime.env import Timer
 
 logger = logs.Logger(__name__)
 

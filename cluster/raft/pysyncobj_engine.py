@@ -23,7 +23,7 @@ from pysyncobj.version import VERSION as _installed  # type: ignore[import-untyp
 
 from tenure.cluster._peer import EngineFields
 from tenure.cluster.raft import messages as m
-from tenure.core.runtime import logs
+from tenure.runtime import logs
 
 logger = logs.Logger(__name__)
 

@@ -9,8 +9,8 @@ from tenure.cluster.raft.config import APPLY_SLICE_BYTES
 from tenure.cluster.raft.formats import RESERVED
 from tenure.cluster.raft.runtime import Runtime
 from tenure.cluster.storage import INDEX, TERM
-from tenure.core.errors import CoordinationError
-from tenure.core.runtime import logs
+from tenure.runtime import logs
+from tenure.runtime.errors import CoordinationError
 
 logger = logs.Logger(__name__)
 

@@ -9,8 +9,8 @@ from tenure.cluster._peer import RuntimeFields
 from tenure.cluster.platform.ports import Env, PeerNetwork, StateMachine
 from tenure.cluster.raft.config import RaftConfig
 from tenure.cluster.storage import Storage
-from tenure.core.runtime import logs
-from tenure.core.runtime.env import Timer
+from tenure.runtime import logs
+from tenure.runtime.env import Timer
 
 logger = logs.Logger(__name__)
 

@@ -24,7 +24,7 @@ from tenure.cluster.raft.raft_log import RaftLog
 from tenure.cluster.raft.runtime import Runtime
 from tenure.cluster.storage import INDEX, TERM, Journal, StorageDamaged
 from tenure.cluster.storage.snapshots import Done, SnapshotBlock
-from tenure.core.runtime import logs
+from tenure.runtime import logs
 
 logger = logs.Logger(__name__)
 

@@ -18,9 +18,9 @@ from tenure.cluster.protocol.codec import pack, unpack
 from tenure.cluster.protocol.codes import Op
 from tenure.cluster.protocol.limits import FORMAT_LEVEL
 from tenure.cluster.recovery import restores
-from tenure.core.errors import CoordinationError, UsageError
 from tenure.core.limits import LEASE_MAX_MS
-from tenure.core.runtime import logs
+from tenure.runtime import logs
+from tenure.runtime.errors import CoordinationError, UsageError
 
 logger = logs.Logger(__name__)
 

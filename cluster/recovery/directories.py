@@ -19,7 +19,7 @@ from tenure.cluster.recovery.backup import ID_BYTES, Backup, NewGroupState
 from tenure.cluster.storage import Storage, StorageDamaged
 from tenure.cluster.storage.meta import PersistentState
 from tenure.cluster.storage.offline import StoppedNodeData, begin_directory, read_directory
-from tenure.core.errors import CoordinationError, UsageError
+from tenure.runtime.errors import CoordinationError, UsageError
 
 
 def write_directory(env: Env, directory: str, new: NewGroupState) -> None:

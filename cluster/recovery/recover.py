@@ -21,7 +21,7 @@ from tenure.cluster.platform.ports import Env
 from tenure.cluster.platform.wakeup import sleep
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.protocol.status import LogEnd, NodeStatus, Report
-from tenure.core.errors import Indeterminate, Unavailable, UsageError
+from tenure.runtime.errors import Indeterminate, Unavailable, UsageError
 
 STATUS_TIMEOUT_S: Final = 3.0
 QUORUM_FADES_S: Final = 3.0

@@ -15,7 +15,7 @@ from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.protocol.maps import from_map, to_map
 from tenure.cluster.replica.node import Node
 from tenure.cluster.replica.scout import RESPONSE_TIMEOUT_S
-from tenure.core.runtime import logs
+from tenure.runtime import logs
 
 logger = logs.Logger(__name__)
 

@@ -8,7 +8,7 @@ from typing import Final
 from tenure.cluster.platform import machine
 from tenure.cluster.platform.ports import Env
 from tenure.cluster.replica.node import Node
-from tenure.core.runtime import logs
+from tenure.runtime import logs
 
 logger = logs.Logger(__name__)
 

@@ -16,8 +16,8 @@ from tenure.cluster.platform.wakeup import completed
 from tenure.cluster.replica.processes import ReplicaState
 from tenure.cluster.storage import Meta, Storage
 from tenure.cluster.storage.storage import memory_storage
-from tenure.core.errors import CoordinationError, UsageError
-from tenure.core.runtime.address import Address
+from tenure.runtime.address import Address
+from tenure.runtime.errors import CoordinationError, UsageError
 
 
 class ReplicaPhase(enum.Enum):

@@ -9,7 +9,7 @@ from typing import Final
 from tenure.cluster.platform.ports import Env
 from tenure.cluster.platform.wakeup import sleep
 from tenure.cluster.replica.node import Node
-from tenure.core.runtime import logs
+from tenure.runtime import logs
 
 logger = logs.Logger(__name__)
 

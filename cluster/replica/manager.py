@@ -27,8 +27,8 @@ from tenure.cluster.replica.node import Node
 from tenure.cluster.server import replies
 from tenure.cluster.server.context import TICK, Handlers, Responder
 from tenure.cluster.server.handlers import change_group
-from tenure.core.runtime import logs
-from tenure.core.runtime.env import Timer
+from tenure.runtime import logs
+from tenure.runtime.env import Timer
 
 logger = logs.Logger(__name__)
 

@@ -17,8 +17,8 @@ from tenure.cluster.server.context import Handlers
 from tenure.cluster.server.holders import Holders
 from tenure.cluster.server.server import Server
 from tenure.cluster.storage import Storage
-from tenure.core.errors import CoordinationError, Unavailable
-from tenure.core.runtime import logs
+from tenure.runtime import logs
+from tenure.runtime.errors import CoordinationError, Unavailable
 
 logger = logs.Logger(__name__)
 

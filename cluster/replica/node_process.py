@@ -32,12 +32,12 @@ from tenure.cluster.platform.wakeup import Wakeup, sleep
 from tenure.cluster.protocol.limits import DESCRIPTORS_WANTED
 from tenure.cluster.replica.replica_files import ProcessRole, ReplicaFiles, decode_error, encode_error
 from tenure.cluster.replica.runner import POLL_S, StandaloneReplica
-from tenure.core.errors import CoordinationError, UsageError
-from tenure.core.runtime import logs
-from tenure.core.runtime.address import Address
-from tenure.core.runtime.env import new_loop
-from tenure.core.runtime.forks import release_connection_after_fork
-from tenure.core.runtime.processes import can_monitor, disown_parent, own_mark
+from tenure.runtime import logs
+from tenure.runtime.address import Address
+from tenure.runtime.env import new_loop
+from tenure.runtime.errors import CoordinationError, UsageError
+from tenure.runtime.forks import release_connection_after_fork
+from tenure.runtime.processes import can_monitor, disown_parent, own_mark
 
 PARENT_CHECK_S: Final = 0.25
 EXIT_TIMEOUT_S: Final = 1.5

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Any
 
-from tenure.core.errors import CoordinationError
+from tenure.runtime.errors import CoordinationError
 
 
 @dataclass(frozen=True, slots=True)

@@ -34,8 +34,8 @@ from tenure.cluster.replica.scout import Scout
 from tenure.cluster.replica.survivor import Survivor
 from tenure.cluster.server.context import Handlers
 from tenure.cluster.storage import Meta, Storage
-from tenure.core.errors import CoordinationError, Unavailable
-from tenure.core.runtime import logs
+from tenure.runtime import logs
+from tenure.runtime.errors import CoordinationError, Unavailable
 
 logger = logs.Logger(__name__)
 

@@ -28,9 +28,9 @@ from tenure.cluster.platform.files import LockedFile, create_directory, refuse_i
 from tenure.cluster.platform.ports import InUse
 from tenure.cluster.replica.processes import Processes, ReplicaState
 from tenure.cluster.storage.storage import guarded
-from tenure.core.errors import AuthenticationError, CoordinationError, ProtocolError, Unavailable, UsageError
-from tenure.core.runtime import logs
-from tenure.core.runtime.env import process_id
+from tenure.runtime import logs
+from tenure.runtime.env import process_id
+from tenure.runtime.errors import AuthenticationError, CoordinationError, ProtocolError, Unavailable, UsageError
 
 logger = logs.Logger(__name__)
 

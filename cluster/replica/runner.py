@@ -15,7 +15,7 @@ from tenure.cluster.platform.wakeup import sleep
 from tenure.cluster.replica.node import Node
 from tenure.cluster.replica.processes import Processes
 from tenure.cluster.replica.replica import Replica
-from tenure.core.runtime.processes import can_monitor
+from tenure.runtime.processes import can_monitor
 
 POLL_S: Final = 0.01
 

@@ -14,8 +14,8 @@ from tenure.cluster.net.tls import Credentials
 from tenure.cluster.platform.ports import Env
 from tenure.cluster.platform.wakeup import sleep
 from tenure.cluster.protocol.status import NodeStatus, Report
-from tenure.core.errors import CoordinationError, Unavailable
-from tenure.core.runtime import logs
+from tenure.runtime import logs
+from tenure.runtime.errors import CoordinationError, Unavailable
 
 logger = logs.Logger(__name__)
 

@@ -28,15 +28,15 @@ from tenure.cluster.replica.node import Node
 from tenure.cluster.replica.node_process import ChildRunner
 from tenure.cluster.replica.replica import Replica
 from tenure.cluster.replica.replica_files import NODE, SUCCESSORS, ProcessRole, ReplicaFiles, shared_directory
-from tenure.core.errors import CoordinationError, Unavailable
-from tenure.core.runtime import logs
-from tenure.core.runtime.address import Address
-from tenure.core.runtime.call_loop import Call
-from tenure.core.runtime.env import process_id
-from tenure.core.runtime.io_thread import IoService, IoThread
-from tenure.core.runtime.processes import can_monitor
-from tenure.core.runtime.shutdown import Shutdown
-from tenure.core.runtime.waiters import report_blocked_loop
+from tenure.core.shutdown import Shutdown
+from tenure.runtime import logs
+from tenure.runtime.address import Address
+from tenure.runtime.call_loop import Call
+from tenure.runtime.env import process_id
+from tenure.runtime.errors import CoordinationError, Unavailable
+from tenure.runtime.io_thread import IoService, IoThread
+from tenure.runtime.processes import can_monitor
+from tenure.runtime.waiters import report_blocked_loop
 
 logger = logs.Logger(__name__)
 

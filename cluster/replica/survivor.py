@@ -30,8 +30,8 @@ from tenure.cluster.server.context import Handlers, Responder
 from tenure.cluster.storage import Storage
 from tenure.cluster.storage.meta import split_ids
 from tenure.cluster.storage.offline import StoppedNodeData, read_set_aside
-from tenure.core.errors import CoordinationError, Unavailable
-from tenure.core.runtime import logs
+from tenure.runtime import logs
+from tenure.runtime.errors import CoordinationError, Unavailable
 
 logger = logs.Logger(__name__)
 

@@ -11,8 +11,8 @@ from tenure.cluster.protocol.limits import BACKUP_PIECE_BYTES
 from tenure.cluster.protocol.status import NodeStatus
 from tenure.cluster.recovery.backup import ID_BYTES, Backup, encode
 from tenure.cluster.server import replies
-from tenure.core.runtime import logs
-from tenure.core.runtime.env import Timer
+from tenure.runtime import logs
+from tenure.runtime.env import Timer
 
 logger = logs.Logger(__name__)
 

@@ -18,7 +18,7 @@ from tenure.cluster.net.memory_budget import SMALL_BYTES, MemoryBudget
 from tenure.cluster.platform.ports import Connection, Env
 from tenure.cluster.protocol.limits import CLIENTS_INPUT_MAX_BYTES, FRAME_MAX_BYTES, INPUT_BUFFER_MAX_BYTES
 from tenure.cluster.server.batcher import SLICE_S, Batcher
-from tenure.core.runtime import logs
+from tenure.runtime import logs
 
 # Memory overhead of a queued frame, in addition to its payload.
 FRAME_COST_BYTES: Final = 64

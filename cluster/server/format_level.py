@@ -8,8 +8,8 @@ from tenure.cluster.protocol.codec import pack
 from tenure.cluster.protocol.codes import Op
 from tenure.cluster.protocol.limits import FORMAT_LEVEL
 from tenure.cluster.server.context import ServerContext
-from tenure.core.runtime import logs
-from tenure.core.runtime.env import Timer
+from tenure.runtime import logs
+from tenure.runtime.env import Timer
 
 logger = logs.Logger(__name__)
 

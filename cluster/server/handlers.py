@@ -22,10 +22,10 @@ from tenure.cluster.server.connections import ClientConnection
 from tenure.cluster.server.context import ServerContext
 from tenure.cluster.server.waiting_lists import WaitingClients
 from tenure.cluster.server.watch_handler import WatchHandler
-from tenure.core.errors import UsageError
-from tenure.core.runtime import logs
-from tenure.core.runtime.address import Address
 from tenure.core.values import Outcome
+from tenure.runtime import logs
+from tenure.runtime.address import Address
+from tenure.runtime.errors import UsageError
 
 logger = logs.Logger(__name__)
 

@@ -29,9 +29,9 @@ from tenure.cluster.server.format_level import LevelRaiser
 from tenure.cluster.server.requests import RequestHandler
 from tenure.cluster.server.wait_handler import WaitHandler
 from tenure.cluster.server.watch_handler import WatchHandler
-from tenure.core.errors import CoordinationError
-from tenure.core.runtime import logs
-from tenure.core.runtime.env import Timer
+from tenure.runtime import logs
+from tenure.runtime.env import Timer
+from tenure.runtime.errors import CoordinationError
 
 logger = logs.Logger(__name__)
 

@@ -16,7 +16,7 @@ from typing import Any, Final, Protocol
 from tenure.cluster._wire import WaitQueuesFields
 from tenure.cluster.platform.ports import Env
 from tenure.cluster.server.batcher import SLICE_S
-from tenure.core.runtime.env import Timer
+from tenure.runtime.env import Timer
 
 # Memory overhead for each name that a waiter has requested, including the queue itself.
 WAITER_COST_BYTES: Final = 512

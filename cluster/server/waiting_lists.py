@@ -10,7 +10,7 @@ from tenure.cluster.protocol.limits import WAITING_PLACES_MAX
 from tenure.cluster.server import replies
 from tenure.cluster.server.context import ServerContext
 from tenure.core.index import WAITING_S
-from tenure.core.runtime.env import Timer
+from tenure.runtime.env import Timer
 
 # A woken client that has not sent a TAKE after this long may be frozen, so the next one is woken.
 ANSWER_S: Final = 0.25

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import posixpath
 
-from tenure.core.errors import CoordinationError
+from tenure.runtime.errors import CoordinationError
 
 _HINT = (
     "Do not start the node from this data directory. Keep it for inspection and restart the node with an empty one, "

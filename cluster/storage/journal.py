@@ -16,7 +16,7 @@ from tenure.cluster.storage import journal_format as r
 from tenure.cluster.storage.journal_format import COMMAND, INDEX, Entry
 from tenure.cluster.storage.meta import Meta
 from tenure.cluster.storage.segments import SegmentLog
-from tenure.core.runtime import logs
+from tenure.runtime import logs
 
 logger = logs.Logger(__name__)
 

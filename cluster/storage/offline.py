@@ -15,7 +15,7 @@ from tenure.cluster.storage.meta import Meta, PersistentState
 from tenure.cluster.storage.segments import SEGMENT_BYTES, SegmentLog
 from tenure.cluster.storage.snapshots import Snapshot
 from tenure.cluster.storage.storage import SET_ASIDE, Storage, check_files, entries_kept, guarded, open_disk, read_files
-from tenure.core.errors import UsageError
+from tenure.runtime.errors import UsageError
 
 
 class StoppedNodeData(NamedTuple):

@@ -30,7 +30,7 @@ from tenure.cluster.storage.damage import StorageDamaged
 from tenure.cluster.storage.disk_thread import DiskThread
 from tenure.cluster.storage.journal_format import INDEX, Entry, Header
 from tenure.cluster.storage.replay import Log, Segment
-from tenure.core.runtime import logs
+from tenure.runtime import logs
 
 # The size of a segment file. Each new file costs an additional sync.
 SEGMENT_BYTES: Final = 8 << 20

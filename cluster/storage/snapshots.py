@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 from tenure.cluster.platform.ports import Content, Disk, Env
 from tenure.cluster.storage.damage import StorageDamaged
 from tenure.cluster.storage.disk_thread import DiskThread
-from tenure.core.runtime import logs
+from tenure.runtime import logs
 
 PREFIX: Final = "snapshot-"
 NEW: Final = ".new"

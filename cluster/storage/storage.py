@@ -22,8 +22,8 @@ from tenure.cluster.storage.meta import Meta, PersistentState
 from tenure.cluster.storage.replay import Log, Segment, replay, without_unused
 from tenure.cluster.storage.segments import SEGMENT_BYTES, SegmentLog
 from tenure.cluster.storage.snapshots import FileSnapshots, MemorySnapshots, SnapshotFile
-from tenure.core.errors import CoordinationError, UsageError
-from tenure.core.runtime import logs
+from tenure.runtime import logs
+from tenure.runtime.errors import CoordinationError, UsageError
 
 Durability = Literal["fsync", "process", "memory"]
 DURABILITIES: Final[tuple[Durability, ...]] = ("fsync", "process", "memory")

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from tenure.core.runtime import lazy
+from tenure.runtime import lazy
 
 __all__ = [
     "ActionFailed",
@@ -59,16 +59,7 @@ if TYPE_CHECKING:
     from tenure._connect_raft import join, local
     from tenure._coordinator import Coordinator
     from tenure._serve import serve
-    from tenure.core.errors import (
-        CoordinationError,
-        FencedError,
-        Indeterminate,
-        LeaseLostError,
-        NotLeaderError,
-        Unavailable,
-        UsageError,
-    )
-    from tenure.core.lease import Lease
+    from tenure.core.api.lease import Lease
     from tenure.electors import (
         ActionFailed,
         Elected,
@@ -82,8 +73,17 @@ if TYPE_CHECKING:
         current_lease,
         leader_only,
     )
-    from tenure.electors.leader_service import leader
+    from tenure.electors.leadership.leader_service import leader
     from tenure.jobs import NonRetryableError, NotDone, job, scheduled
+    from tenure.runtime.errors import (
+        CoordinationError,
+        FencedError,
+        Indeterminate,
+        LeaseLostError,
+        NotLeaderError,
+        Unavailable,
+        UsageError,
+    )
     from tenure.strategic.elector import StrategicLeaderElector
 else:
     __getattr__ = lazy.loader(
@@ -93,12 +93,12 @@ else:
             "_connect_raft": "join local",
             "_serve": "serve",
             "_coordinator": "Coordinator",
-            "core.errors": "CoordinationError UsageError Unavailable Indeterminate "
+            "runtime.errors": "CoordinationError UsageError Unavailable Indeterminate "
             "LeaseLostError NotLeaderError FencedError",
-            "core.lease": "Lease",
+            "core.api.lease": "Lease",
             "electors": "LeaderElector LeaderGroupElector LeaderLatch ElectionOptions "
             "leader_only current_lease assert_leader",
-            "electors.leader_service": "leader",
+            "electors.leadership.leader_service": "leader",
             "electors.results": "Elected Skipped ActionFailed LeaseLost",
             "jobs": "job NonRetryableError NotDone scheduled",
             "strategic.elector": "StrategicLeaderElector",

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, ParamSpec, cast
 from tenure._coordinator import AsyncCoordinator, Coordinator
 from tenure.core import arguments
 from tenure.core.backend import TIMEOUT_S
-from tenure.core.errors import UsageError
-from tenure.core.runtime.threads import DaemonThread
+from tenure.runtime.errors import UsageError
+from tenure.runtime.threads import DaemonThread
 from tenure.stores import lookup
 
 if TYPE_CHECKING:

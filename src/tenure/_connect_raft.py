@@ -21,7 +21,7 @@ from tenure.cluster.replica.drain import DRAIN_TIMEOUT_S
 from tenure.cluster.replica.shared_node import open_shared
 from tenure.cluster.storage import Durability
 from tenure.core.arguments import Seconds, limit_s
-from tenure.core.errors import UsageError
+from tenure.runtime.errors import UsageError
 
 
 def join(

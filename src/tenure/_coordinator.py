@@ -8,16 +8,16 @@ from __future__ import annotations
 import contextlib
 from typing import TYPE_CHECKING, Final
 
-from tenure.core.coordinator import AnyCoordinator, AsyncBaseCoordinator, BaseCoordinator
-from tenure.core.errors import Unavailable
+from tenure.core.api.coordinator import AnyCoordinator, AsyncBaseCoordinator, BaseCoordinator
 from tenure.core.limits import JOB_REGISTRATIONS
 from tenure.core.problems import Problem
-from tenure.core.runtime.steps import settled, without_loop
 from tenure.health.check import find_problems
 from tenure.health.elections import check_elections
+from tenure.runtime.errors import Unavailable
+from tenure.runtime.steps import settled, without_loop
 
 if TYPE_CHECKING:
-    from tenure.jobs.admin import AsyncJobs, Jobs
+    from tenure.jobs.admin.api import AsyncJobs, Jobs
 
 
 async def _has_losses(coordinator: AnyCoordinator) -> bool:
@@ -35,7 +35,7 @@ async def _job_problems(coordinator: AnyCoordinator) -> list[Problem]:
     registered, more = await settled(coordinator._run(first_page))
     if not any(registered) and more is None and not await _has_losses(coordinator):
         return []
-    from tenure.jobs.admin import job_problems
+    from tenure.jobs.admin.api import job_problems
 
     return await job_problems(coordinator)
 
@@ -63,7 +63,7 @@ class Coordinator(BaseCoordinator):
     @property
     def jobs(self) -> Jobs:
         """The job administration API: inspect runs, pause jobs and resolve in-doubt steps, across all processes."""
-        from tenure.jobs.admin import Jobs
+        from tenure.jobs.admin.api import Jobs
 
         return Jobs(self)
 
@@ -104,7 +104,7 @@ class AsyncCoordinator(AsyncBaseCoordinator):
     @property
     def jobs(self) -> AsyncJobs:
         """See ``Coordinator.jobs``."""
-        from tenure.jobs.admin import AsyncJobs
+        from tenure.jobs.admin.api import AsyncJobs
 
         return AsyncJobs(self)
 

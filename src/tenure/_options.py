@@ -14,8 +14,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from tenure.core.errors import UsageError
-from tenure.core.runtime.switches import switch_is_on
+from tenure.runtime.errors import UsageError
+from tenure.runtime.switches import switch_is_on
 
 if TYPE_CHECKING:
     from tenure._connect_raft import Secrets, Tls
@@ -191,7 +191,7 @@ def count(least: int, most: int) -> Callable[[str], int]:
 
 def address(text: str) -> Any:
     """Parse a single address."""
-    from tenure.core.runtime.address import Address
+    from tenure.runtime.address import Address
 
     return Address.parse(text)
 

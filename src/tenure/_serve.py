@@ -15,10 +15,10 @@ import threading
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
-from tenure.core.errors import UsageError
-from tenure.core.runtime.forks import this_process
-from tenure.electors.aio_latch import AsyncLeaderLatch
-from tenure.electors.latch import LeaderLatch
+from tenure.electors.leadership.aio_latch import AsyncLeaderLatch
+from tenure.electors.leadership.latch import LeaderLatch
+from tenure.runtime.errors import UsageError
+from tenure.runtime.forks import this_process
 
 # The main thread polls at this interval, because a signal delivered to another thread does not wake it.
 _POLL_S: Final = 0.5

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from tenure.core.runtime import lazy
+from tenure.runtime import lazy
 
 __all__ = [
     "Coordinator",
@@ -42,13 +42,13 @@ if TYPE_CHECKING:
     from tenure._connect_raft import local_async as local
     from tenure._coordinator import AsyncCoordinator as Coordinator
     from tenure._serve import serve_async as serve
-    from tenure.core.lease import AsyncLease as Lease
+    from tenure.core.api.lease import AsyncLease as Lease
     from tenure.electors import AsyncLeaderElector as LeaderElector
     from tenure.electors import AsyncLeaderGroupElector as LeaderGroupElector
     from tenure.electors import AsyncLeaderLatch as LeaderLatch
     from tenure.electors.context import assert_leader_async as assert_leader
     from tenure.electors.context import extend_lease_async as extend_lease
-    from tenure.electors.leader_service import leader_async as leader
+    from tenure.electors.leadership.leader_service import leader_async as leader
     from tenure.jobs.decorators import job_async as job
     from tenure.jobs.decorators import scheduled_async as scheduled
     from tenure.recipes import AsyncLimit as Limit
@@ -63,11 +63,11 @@ else:
             "_connect_raft": "join=join_async local=local_async",
             "_serve": "serve=serve_async",
             "_coordinator": "Coordinator=AsyncCoordinator",
-            "core.lease": "Lease=AsyncLease",
+            "core.api.lease": "Lease=AsyncLease",
             "electors": "LeaderElector=AsyncLeaderElector LeaderGroupElector=AsyncLeaderGroupElector "
             "LeaderLatch=AsyncLeaderLatch",
             "electors.context": "assert_leader=assert_leader_async extend_lease=extend_lease_async",
-            "electors.leader_service": "leader=leader_async",
+            "electors.leadership.leader_service": "leader=leader_async",
             "jobs.decorators": "job=job_async scheduled=scheduled_async",
             "recipes": "Limit=AsyncLimit MigrationGate=AsyncMigrationGate Supervisor=AsyncSupervisor",
             "strategic": "StrategicLeaderElector=AsyncStrategicLeaderElector",

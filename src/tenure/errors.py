@@ -1,6 +1,6 @@
 """The exceptions that tenure raises, and the reasons why a lease can be lost."""
 
-from tenure.core.errors import (
+from tenure.runtime.errors import (
     AuthenticationError,
     CoordinationError,
     FencedError,

@@ -1,11 +1,12 @@
 """The types that coordinators return, for use in type annotations and ``match`` statements."""
 
 from tenure._coordinator import AsyncCoordinator
-from tenure.core.lease import AsyncLease
-from tenure.core.lease_set import AsyncLeaseSet, LeaseSet
+from tenure.core.api.lease import AsyncLease
+from tenure.core.api.lease_set import AsyncLeaseSet, LeaseSet
+from tenure.core.api.records import AsyncRecords, Records
+from tenure.core.api.watch import AsyncRecordWatch, AsyncWatch, RecordWatch, Watch
 from tenure.core.problems import Problem
 from tenure.core.promises import Promises
-from tenure.core.records import AsyncRecords, Records
 from tenure.core.values import (
     Extended,
     ExtendOutcome,
@@ -21,7 +22,6 @@ from tenure.core.values import (
     Unknown,
     WatchGap,
 )
-from tenure.core.watch import AsyncRecordWatch, AsyncWatch, RecordWatch, Watch
 
 __all__ = [
     "AsyncCoordinator",

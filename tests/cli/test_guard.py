@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from tenure.cli import guard as guard_program
-from tenure.core.runtime.env import boot_clock
+from tenure.runtime.env import boot_clock
 from tests.cli.support_cli import WITHIN_S, fill
 from tests.support import eventually
 

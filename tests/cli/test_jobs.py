@@ -17,9 +17,9 @@ import pytest
 
 import tenure
 from tenure.cli import main
-from tenure.core.runtime.steps import without_loop
-from tenure.jobs.records import Duplicate, Intent, Registration
+from tenure.jobs.model.records import Duplicate, Intent, Registration
 from tenure.jobs.storage import JobStorage
+from tenure.runtime.steps import without_loop
 from tests.jobs.support_jobs import Service, pages
 from tests.jobs.support_schedules import NEVER
 from tests.support import eventually
@@ -62,7 +62,7 @@ def test_schedule_is_paused_run_and_resumed(
     assert f"completed  {tenure_coordinator.node_id}" in jobs("show cli-report")
     assert "no job is registered as 'cli-typo'" in jobs("pause cli-typo", 2)
     assert "no job is registered as 'cli-typo'" in jobs("list cli-typo", 2)
-    monkeypatch.setattr("tenure.jobs.health.NO_WORKER_S", -math.inf)
+    monkeypatch.setattr("tenure.jobs.admin.health.NO_WORKER_S", -math.inf)
     assert "no_worker" in jobs("list cli-report", 1)
     assert jobs("forget cli-report --json") == {"forgotten": "cli-report"}
     assert "cli-report" not in tenure_coordinator.jobs.names()
@@ -100,7 +100,7 @@ def test_operator_lists_and_resolves_in_doubt_runs(tenure_coordinator: tenure.Co
 def test_run_from_newer_version_needs_operator_after_rollback(
     tenure_coordinator: tenure.Coordinator, jobs: Command, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tenure.jobs.health.NO_WORKER_S", -math.inf)
+    monkeypatch.setattr("tenure.jobs.admin.health.NO_WORKER_S", -math.inf)
     tenure.job(tenure_coordinator, "cli-rollback", version=2)(print).submit("a")
     with tenure.job(tenure_coordinator, "cli-rollback")(lambda run: None):
         eventually(lambda: "version 2 is required" in jobs("list cli-rollback", 1), 20)

@@ -19,8 +19,8 @@ import pytest
 import tenure as api
 from tenure.cli import lock
 from tenure.cli.main import Signalled
-from tenure.core.runtime.steps import without_loop
-from tenure.electors.status import read_elections
+from tenure.electors.reports.status import read_elections
+from tenure.runtime.steps import without_loop
 from tests.cli.support_cli import WITHIN_S, environ, fill, is_one_line, start, tenure
 from tests.support import eventually
 from tests.support.nodes import NodeGroup, free_ports

@@ -12,10 +12,10 @@ from unittest.mock import Mock
 import pytest
 
 from tenure.cli import lock
-from tenure.core.errors import LeaseLostError
-from tenure.core.lease import AsyncLease
+from tenure.core.api.lease import AsyncLease
 from tenure.core.values import Outcome
-from tenure.electors.campaign import Preference
+from tenure.electors.leadership.campaign import Preference
+from tenure.runtime.errors import LeaseLostError
 
 pytestmark = pytest.mark.quick
 

@@ -12,7 +12,7 @@ import pytest
 from tenure._options import Option, Parser, addresses, count, read_secrets, seconds
 from tenure.cli import revoke
 from tenure.cluster.net.secrets import SECRETS_FILE_MAX_BYTES
-from tenure.core.errors import UsageError
+from tenure.runtime.errors import UsageError
 from tests.cli.support_cli import environ
 
 pytestmark = pytest.mark.quick

@@ -30,7 +30,7 @@ from tenure.cluster.recovery import directories
 from tenure.cluster.recovery.backup import NewGroupState
 from tenure.cluster.storage import open_storage
 from tenure.cluster.storage.snapshots import slices
-from tenure.core.errors import CoordinationError, UsageError
+from tenure.runtime.errors import CoordinationError, UsageError
 from tests.cli.support_backup import GROUP, MEMBERS
 from tests.cli.support_cli import is_one_line
 from tests.support.nodes import free_ports

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from tenure.core.runtime.env import boot_clock
+from tenure.runtime.env import boot_clock
 
 
 @dataclass(frozen=True, slots=True)

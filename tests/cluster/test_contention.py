@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tenure.core.runtime.env import boot_clock
+from tenure.runtime.env import boot_clock
 from tests.cluster.faults.support_group import caught_up
 from tests.cluster.support_workers import Worker, assert_exclusive, working
 from tests.support import eventually

@@ -18,7 +18,7 @@ import tenure
 from tenure.cli.group.access import census_of
 from tenure.cli.main import actions_of, make_parser
 from tenure.cluster.replica import delay, shared_node
-from tenure.core.runtime.processes import can_monitor, find_running_descendant, origin_of
+from tenure.runtime.processes import can_monitor, find_running_descendant, origin_of
 from tests.cluster.group.support import WITHIN_S, Fleet
 from tests.cluster.program_shared_node import node_pid
 from tests.support import eventually

@@ -11,7 +11,7 @@ import pytest
 
 import tenure
 from tenure.cli.child_process import ChildProcess
-from tenure.core.errors import AuthenticationError
+from tenure.runtime.errors import AuthenticationError
 from tests.cli.support_cli import tenure as command
 from tests.support import eventually
 from tests.support.nodes import free_ports

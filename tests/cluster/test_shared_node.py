@@ -27,8 +27,8 @@ from tenure.cluster.platform import ancestors
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.files import LockedFile
 from tenure.cluster.replica import replica_files, shared_node
-from tenure.core.runtime.env import boot_clock
-from tenure.core.runtime.io_thread import IoThread
+from tenure.runtime.env import boot_clock
+from tenure.runtime.io_thread import IoThread
 from tests.cluster.program_shared_node import join_shared, node_pid
 from tests.support import eventually
 from tests.support.nodes import free_ports

@@ -16,17 +16,17 @@ from typing import Any
 from tenure._coordinator import Coordinator
 from tenure.core.arguments import AcquireSpec, read_metadata
 from tenure.core.backend import TIMEOUT_S, Backend, Steps, Write
-from tenure.core.errors import CoordinationError, LossReason, closing_error, fenced_error, lost_error, version_error
 from tenure.core.facts import BackendFacts
 from tenure.core.held_leases import HeldLeases
 from tenure.core.index import Indexed, Taken, Want
 from tenure.core.lease_state import LeaseState, local_deadline
 from tenure.core.promises import Promises
-from tenure.core.runtime.call_loop import CallLoop
-from tenure.core.runtime.env import LoopEnv, default_node_id
-from tenure.core.runtime.io_thread import IoThread
-from tenure.core.runtime.waiters import Awaited
 from tenure.core.values import Extended, LeaderGroupState, LeaderInfo, LeaseInfo, NotHeld, Outcome, Record
+from tenure.runtime.call_loop import CallLoop
+from tenure.runtime.env import LoopEnv, default_node_id
+from tenure.runtime.errors import CoordinationError, LossReason, closing_error, fenced_error, lost_error, version_error
+from tenure.runtime.io_thread import IoThread
+from tenure.runtime.waiters import Awaited
 from tenure.stores.index import MemoryIndex
 
 POLL_S = 0.005

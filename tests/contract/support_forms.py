@@ -13,7 +13,7 @@ import tenure
 import tenure.electors
 import tenure.errors
 from tenure import ElectionOptions
-from tenure.core.runtime.env import new_loop
+from tenure.runtime.env import new_loop
 
 TIMEOUT_S = 20.0
 

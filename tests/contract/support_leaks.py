@@ -11,7 +11,7 @@ import threading
 from collections.abc import Iterator
 from typing import Any
 
-from tenure.electors.background import background
+from tenure.electors.runs.background import background
 from tests.cluster.client.support import pending_counts
 from tests.contract.support_forms import TIMEOUT_S
 from tests.support import eventually

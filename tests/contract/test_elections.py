@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 import tenure
-from tenure.core.runtime.steps import without_loop
-from tenure.electors import presence
-from tenure.electors.status import forget_election, read_elections, request_step_down
+from tenure.electors.reports import presence
+from tenure.electors.reports.status import forget_election, read_elections, request_step_down
+from tenure.runtime.steps import without_loop
 from tenure.testing import eventually
 from tests.contract.conftest import CoordinatorPair
 

@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 from tenure.cluster.client.link.connector import parse_endpoints
 from tenure.cluster.net.secrets import Secrets
 from tenure.core import arguments
-from tenure.core.errors import UsageError
 from tenure.core.limits import METADATA_MAX_BYTES
+from tenure.runtime.errors import UsageError
 
 pytestmark = pytest.mark.quick
 

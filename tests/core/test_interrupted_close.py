@@ -116,7 +116,7 @@ def test_interrupted_close_still_stops_io_thread(give_up: Callable[[Coordinator]
 @pytest.mark.full
 @pytest.mark.shows("D3")
 def test_close_timeout_unblocks_concurrent_close(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tenure.core.runtime.shutdown.FLUSH_S", 0.0)
+    monkeypatch.setattr("tenure.core.shutdown.FLUSH_S", 0.0)
     monkeypatch.setattr(backend, "CLOSE_GRACE_S", 0.0)
     opened = tenure.local()
     held = opened.acquire("job")

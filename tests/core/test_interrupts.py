@@ -24,9 +24,9 @@ import pytest
 import tenure
 from tenure import LeaderElector
 from tenure._connect_raft import raft_of
-from tenure.core.runtime.env import new_loop
-from tenure.core.runtime.waiters import TaskWaiter
 from tenure.core.values import Outcome
+from tenure.runtime.env import new_loop
+from tenure.runtime.waiters import TaskWaiter
 from tests.electors.stub_coordinator import StubCoordinator
 from tests.support import eventually
 from tests.support.nodes import NodeGroup

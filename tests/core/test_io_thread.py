@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import threading
 
-from tenure.core.runtime.env import LoopEnv
-from tenure.core.runtime.io_thread import IoThread
+from tenure.runtime.env import LoopEnv
+from tenure.runtime.io_thread import IoThread
 
 
 def test_second_stop_does_not_interrupt_the_cleanup() -> None:

@@ -17,7 +17,7 @@ HEAD = """
 import os, sys, threading, time, warnings
 warnings.simplefilter("ignore", DeprecationWarning)
 import tenure
-from tenure.core.errors import LeaseLostError, UsageError
+from tenure.runtime.errors import LeaseLostError, UsageError
 from tests.support import eventually
 print(time.monotonic(), flush=True)
 """
@@ -109,7 +109,7 @@ def test_exit_completes_pending_releases_but_keeps_held_leases(forked: bool) -> 
         f"""
         import atexit
         from tenure._connect_raft import raft_of
-        from tenure.core.runtime import shutdown
+        from tenure.core import shutdown
         shutdown.EXIT_S = shutdown.FLUSH_S = 20
         # Simulate a server that loads the application before forking its workers.
         if {forked} and os.fork():
@@ -120,7 +120,7 @@ def test_exit_completes_pending_releases_but_keeps_held_leases(forked: bool) -> 
         held = coordinator.acquire("held", lease_time=30)
         released = coordinator.acquire("released", lease_time=30)
         rows = lambda name: len(node.server.table.rows(name, node.server.table.time_ms))
-        import tenure.core.runtime.io_thread as host
+        import tenure.runtime.io_thread as host
         # atexit handlers run in reverse order, so register ours first to make it run after tenure's.
         atexit.unregister(host._run_exit_hooks)
         atexit.register(lambda: print(rows(b"held"), rows(b"released")))
@@ -137,8 +137,8 @@ def test_io_event_after_the_interpreter_has_shut_down_does_not_crash_the_process
     status, _, err, _ = run(
         """
         import asyncio, ctypes
-        from tenure.core.runtime.env import LoopEnv
-        from tenure.core.runtime.io_thread import IoThread
+        from tenure.runtime.env import LoopEnv
+        from tenure.runtime.io_thread import IoThread
         async def watch():
             asyncio.get_running_loop().add_reader(read, print)
         read, write = os.pipe()
@@ -159,7 +159,7 @@ def test_io_event_after_the_interpreter_has_shut_down_does_not_crash_the_process
 def test_exit_handler_registered_before_import_can_still_use_the_background_loop() -> None:
     status, out, err, _ = run(
         """
-        from tenure.electors.background import background
+        from tenure.electors.runs.background import background
         async def work():
             print("running")
         background()

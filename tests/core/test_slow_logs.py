@@ -13,7 +13,7 @@ import pytest
 import tenure
 from tenure._connect_raft import raft_of
 from tenure._coordinator import Coordinator
-from tenure.core.runtime import logs
+from tenure.runtime import logs
 from tenure.testing import free_ports
 from tests.core.test_processes import run
 from tests.support import eventually
@@ -171,7 +171,7 @@ def test_queued_log_records_are_flushed_at_exit() -> None:
     status, out, err, _ = run(
         """
         import logging
-        from tenure.core.runtime import logs
+        from tenure.runtime import logs
         logging.basicConfig(level=logging.INFO, stream=sys.stdout, format="%(message).14s")
         logs.flush.__defaults__ = (20,)  # The limit for the flush at exit.
         def once():

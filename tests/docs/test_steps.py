@@ -9,8 +9,8 @@ from typing import get_args
 
 import pytest
 
-from tenure.jobs.health import PROBLEM_KINDS
-from tenure.jobs.records import State
+from tenure.jobs.admin.health import PROBLEM_KINDS
+from tenure.jobs.model.records import State
 from tests.docs.markdown import examples
 from tests.docs.support_shop import open_shop
 from tests.support import eventually

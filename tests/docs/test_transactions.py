@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tenure.jobs.transactions import step_table
+from tenure.jobs.attempt import step_table
 from tests.cli.support_cli import environ
 from tests.docs.markdown import examples
 from tests.support.nodes import free_ports

@@ -15,7 +15,7 @@ from typing import Any
 
 import tenure
 import tenure.electors
-from tenure.electors import background
+from tenure.electors.runs import background
 
 
 def emit(word: str) -> None:

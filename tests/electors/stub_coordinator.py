@@ -8,9 +8,9 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
-from tenure.core.errors import LeaseLostError, LossReason
 from tenure.core.values import Outcome
 from tenure.electors.results import LeaseLost
+from tenure.runtime.errors import LeaseLostError, LossReason
 
 
 class StubLost:

@@ -13,8 +13,8 @@ import tenure.electors
 from tenure import Indeterminate, LeaderElector, Unavailable, leader_only
 from tenure.cluster.client.replies import FailureInfo, refusal, timed_out
 from tenure.cluster.protocol.codes import Status
-from tenure.core.errors import CoordinationError, closing_error
 from tenure.electors import AsyncLeaderElector
+from tenure.runtime.errors import CoordinationError, closing_error
 
 OUTAGES: list[CoordinationError] = [Unavailable("no majority"), Indeterminate("no answer")]
 # The errors that ``acquire`` raises when this process closes its own coordinator.

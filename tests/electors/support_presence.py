@@ -9,8 +9,8 @@ import pytest
 
 import tenure
 from tenure.cluster.client.backend import RaftBackend
-from tenure.core.runtime.steps import without_loop
-from tenure.electors.status import ElectionStatus, read_elections
+from tenure.electors.reports.status import ElectionStatus, read_elections
+from tenure.runtime.steps import without_loop
 from tenure.testing import FakeCoordinator, eventually
 from tenure.testing._fake_coordinator import _BlockableConnector
 

@@ -10,9 +10,16 @@ from typing import Any
 import pytest
 
 from tenure import ActionFailed, Elected, ElectionOptions, Skipped, current_lease
-from tenure.core.errors import CoordinationError, Indeterminate, LeaseLostError, NotLeaderError, Unavailable, UsageError
 from tenure.core.values import Outcome
 from tenure.electors import AsyncLeaderElector
+from tenure.runtime.errors import (
+    CoordinationError,
+    Indeterminate,
+    LeaseLostError,
+    NotLeaderError,
+    Unavailable,
+    UsageError,
+)
 from tests.electors.stub_coordinator import StubAsyncLease, StubCoordinator, lost_run
 from tests.electors.support_tasks import raising, spin_loop, waiting
 

@@ -12,7 +12,8 @@ import pytest
 import tenure
 import tenure.electors
 from tenure.core.values import Outcome
-from tenure.electors import AsyncLeaderElector, cancellation
+from tenure.electors import AsyncLeaderElector
+from tenure.electors.runs import cancellation
 from tests.core.test_interrupts import TimeLimitError, interrupted_at
 from tests.electors.stub_coordinator import StubCoordinator
 from tests.electors.support_tasks import raising, spin_loop, waiting

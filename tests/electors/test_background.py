@@ -10,8 +10,8 @@ import pytest
 
 import tenure
 import tenure.electors
-from tenure.core.runtime.thread_pool import ThreadPool
-from tenure.electors import background as _background
+from tenure.electors.runs import background as _background
+from tenure.runtime.thread_pool import ThreadPool
 from tests.support import eventually
 
 pytestmark = pytest.mark.quick

@@ -11,8 +11,8 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from tenure.core.errors import UsageError
 from tenure.electors.callables import check_async, check_returned, check_sync, not_a_future, not_awaitable
+from tenure.runtime.errors import UsageError
 
 pytestmark = pytest.mark.quick
 

@@ -18,10 +18,10 @@ import pytest
 import tenure
 from tenure import ElectionOptions, UsageError
 from tenure.core.limits import LEASE_MAX_MS
-from tenure.core.runtime import logs
 from tenure.core.values import LeasePeriod, Outcome
-from tenure.electors.background import background
-from tenure.electors.campaign import BACKOFF_MAX, backoff
+from tenure.electors.leadership.campaign import BACKOFF_MAX, backoff
+from tenure.electors.runs.background import background
+from tenure.runtime import logs
 from tenure.strategic import CandidateInfo, RandomStrategy, RankedStrategy, WeightedRandomStrategy
 from tenure.testing import FakeCoordinator
 from tests.support import eventually

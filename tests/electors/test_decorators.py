@@ -13,9 +13,9 @@ import tenure
 import tenure.electors
 import tenure.errors
 from tenure import ActionFailed, Elected, LeaderElector, NotLeaderError, Skipped, Unavailable, UsageError, leader_only
-from tenure.core.errors import CoordinationError
 from tenure.core.values import Outcome
 from tenure.electors import RanWithoutLease
+from tenure.runtime.errors import CoordinationError
 from tests.electors.stub_coordinator import StubCoordinator, lost_run
 from tests.electors.support_decorated import CLOSED, OUTAGES, REFUSALS, Form, failing, outage, seen
 from tests.support import eventually

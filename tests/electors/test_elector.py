@@ -20,8 +20,15 @@ from tenure import (
     Skipped,
     current_lease,
 )
-from tenure.core.errors import CoordinationError, Indeterminate, LeaseLostError, NotLeaderError, Unavailable, UsageError
 from tenure.core.values import Outcome
+from tenure.runtime.errors import (
+    CoordinationError,
+    Indeterminate,
+    LeaseLostError,
+    NotLeaderError,
+    Unavailable,
+    UsageError,
+)
 from tests.electors.stub_coordinator import StubCoordinator, StubLease, lost_run
 
 pytestmark = pytest.mark.quick

@@ -20,8 +20,8 @@ import tenure.electors
 import tenure.types
 from tenure import ElectionOptions, Lease, NotLeaderError, UsageError
 from tenure.electors import FutureLeaderElector, ThreadLeaderElector
-from tenure.electors.background import background
-from tenure.electors.thread_future import ThreadFuture
+from tenure.electors.runs.background import background
+from tenure.electors.runs.thread_future import ThreadFuture
 from tenure.testing import FakeCoordinator
 from tests.support import eventually
 

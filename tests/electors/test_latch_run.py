@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure.electors.background import background
+from tenure.electors.runs.background import background
 from tenure.testing import FakeCoordinator
 from tests.support import eventually
 
@@ -257,7 +257,7 @@ def test_lease_is_released_if_work_thread_cannot_start(monkeypatch: pytest.Monke
 def test_close_warns_while_it_waits_for_the_work(
     tenure_local: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("tenure.electors.latch.SLOW_STOP_S", 0.0)
+    monkeypatch.setattr("tenure.electors.leadership.latch.SLOW_STOP_S", 0.0)
     latch = tenure.LeaderLatch(tenure_local)
 
     def work() -> None:

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure.electors import leader as leaders
-from tenure.electors.background import background
+from tenure.electors.leadership import leader as leaders
+from tenure.electors.runs.background import background
 from tenure.testing import eventually
 
 pytestmark = pytest.mark.quick

@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 
 from tenure import LeaderElector, LeaderGroupElector
-from tenure.core.errors import UsageError
 from tenure.core.limits import WORKER_VERSION_MAX_BYTES
 from tenure.electors import AsyncLeaderElector, AsyncLeaderGroupElector
 from tenure.electors.options import ElectionOptions
+from tenure.runtime.errors import UsageError
 
 pytestmark = pytest.mark.quick
 

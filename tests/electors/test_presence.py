@@ -15,12 +15,13 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure.core.errors import Unavailable, UsageError
 from tenure.core.limits import ELECTION_RECORDS, RECORD_VALUE_MAX_BYTES
-from tenure.core.runtime.steps import without_loop
 from tenure.core.values import Outcome, Record
-from tenure.electors import presence, reports
-from tenure.electors.status import ElectionRefused, forget_election, read_elections, request_step_down
+from tenure.electors.reports import presence
+from tenure.electors.reports import records as reports
+from tenure.electors.reports.status import ElectionRefused, forget_election, read_elections, request_step_down
+from tenure.runtime.errors import Unavailable, UsageError
+from tenure.runtime.steps import without_loop
 from tenure.strategic import RankedStrategy
 from tenure.testing import FakeCoordinator, eventually
 from tests.electors.support_presence import WITHIN_S, Fleet, elections

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import pytest
 
 import tenure
-from tenure.core.runtime.env import boot_clock
+from tenure.runtime.env import boot_clock
 from tests.electors.program_background import FORMS as DETACHED
 from tests.electors.program_elector import FORMS
 from tests.support import eventually

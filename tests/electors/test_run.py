@@ -13,7 +13,7 @@ import pytest
 
 from tenure.core.values import Outcome
 from tenure.electors.results import ActionFailed, Elected, LeaseLost, RunResult, Skipped
-from tenure.electors.run import ElectorRun
+from tenure.electors.runs.run import ElectorRun
 from tests.electors.stub_coordinator import StubLost, lost_run
 
 pytestmark = pytest.mark.quick

@@ -13,8 +13,8 @@ from pathlib import Path
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
-from tenure.jobs import records as r
-from tenure.jobs.codec import Stored, encode
+from tenure.jobs.model import records as r
+from tenure.jobs.model.codec import Stored, encode
 
 STORED = Path(__file__).with_name("jobs.json")
 

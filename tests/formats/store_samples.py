@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from tenure.core.backend import Loss
-from tenure.jobs.transactions import step_table
+from tenure.jobs.attempt import step_table
 from tenure.observe import history
 from tenure.stores.providers.postgresql import schema
 from tenure.stores.rules import bodies as b

@@ -13,14 +13,14 @@ import pytest
 
 import tenure
 from tenure.core.backend import Write
-from tenure.core.runtime.steps import without_loop
 from tenure.core.values import Record
-from tenure.jobs import records
 from tenure.jobs.attempt.steps import idempotency_key
-from tenure.jobs.codec import NewerFormat, Part, Stored, Unreadable, decode, encode
+from tenure.jobs.model import records
+from tenure.jobs.model.codec import NewerFormat, Part, Stored, Unreadable, decode, encode
+from tenure.jobs.model.times import run_id
 from tenure.jobs.storage import JobStorage, Message, keys, queues
 from tenure.jobs.storage.encoding import decode_run, encode_run
-from tenure.jobs.times import run_id
+from tenure.runtime.steps import without_loop
 from tests.formats.job_samples import ITEM, SAMPLES, stored
 from tests.support import eventually
 

@@ -13,12 +13,13 @@ import pytest
 
 import tenure
 from tenure.core.limits import ELECTION_RECORDS
-from tenure.core.runtime.steps import without_loop
-from tenure.electors import leader as leaders
-from tenure.electors import presence, reports
-from tenure.electors.campaign import Preference
-from tenure.electors.status import forget_election, request_step_down
+from tenure.electors.leadership import leader as leaders
+from tenure.electors.leadership.campaign import Preference
+from tenure.electors.reports import presence
+from tenure.electors.reports import records as reports
+from tenure.electors.reports.status import forget_election, request_step_down
 from tenure.health import elections as rules
+from tenure.runtime.steps import without_loop
 from tenure.strategic import FifoStrategy
 from tenure.testing import eventually
 from tests.electors.support_presence import WITHIN_S, Fleet, elections
@@ -215,7 +216,7 @@ def test_rollouts_in_quick_succession_that_kill_the_old_processes_are_no_problem
 
 
 def test_work_that_ignores_a_step_down_is_reported(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tenure.electors.aio_latch.STUCK_S", 0.0)
+    monkeypatch.setattr("tenure.electors.leadership.aio_latch.STUCK_S", 0.0)
     may_return = threading.Event()
     try:
         fleet.latch("stuck", on_elected=lambda _: may_return.wait())

@@ -77,7 +77,7 @@ def test_without_a_quorum_that_is_the_only_problem_for_everybody(
     fleet: Fleet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(operations, "ELECTION_WAIT_S", 0.5)
-    monkeypatch.setattr("tenure.jobs.health.NO_WORKER_S", 0.0)
+    monkeypatch.setattr("tenure.jobs.admin.health.NO_WORKER_S", 0.0)
     survivor, *lost = fleet.form()
     fleet.await_ready(spare := fleet.start())
     client = fleet.connect()

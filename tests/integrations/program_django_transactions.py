@@ -22,7 +22,7 @@ from django.test import TestCase
 
 import tenure
 from tenure.integrations.django import coordinator, job
-from tenure.jobs.transactions import step_table
+from tenure.jobs.attempt import step_table
 from tenure.testing import JobDriver, eventually, every_crash
 
 DATABASE, STORE = json.loads(sys.argv[1]), sys.argv[2]

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure.core.records import Records
+from tenure.core.api.records import Records
 from tenure.core.values import Record
 from tests.cli.support_cli import environ
 from tests.docs.markdown import examples

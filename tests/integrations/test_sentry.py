@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure.jobs.states import DEATHS_MAX
+from tenure.jobs.model.states import DEATHS_MAX
 from tenure.testing import FakeCoordinator
 from tests.jobs.support_jobs import DAY, QUICK, crash, kill, pages
 from tests.observe.support_observers import Form, run_example

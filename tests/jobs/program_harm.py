@@ -13,7 +13,8 @@ import time
 from pathlib import Path
 
 import tenure
-from tenure.jobs import Run, executor
+from tenure.jobs import Run
+from tenure.jobs.execution import executor
 
 executor.DANGEROUS_RETRY_S = 0.2  # type: ignore[misc]  # the test need not wait that long
 coordinator = tenure.connect(sys.argv[1])

@@ -11,15 +11,15 @@ import pytest
 
 import tenure
 from tenure.core.backend import Write
-from tenure.core.runtime.io_thread import on_io_thread
-from tenure.core.runtime.steps import without_loop
 from tenure.jobs import Doubt, Job, RunState
 from tenure.jobs.decorators import definition_of
 from tenure.jobs.definition import Definition
-from tenure.jobs.records import StoredRun, Swept
+from tenure.jobs.model.records import StoredRun, Swept
 from tenure.jobs.storage import JobStorage, queues
 from tenure.jobs.storage.access import BackendAccess
 from tenure.jobs.sweep import sweep
+from tenure.runtime.io_thread import on_io_thread
+from tenure.runtime.steps import without_loop
 from tenure.testing import FakeCoordinator
 
 QUICK: dict[str, Any] = {"backoff": (0, 0)}

@@ -11,7 +11,7 @@ from typing import Any
 
 import tenure
 from tenure.jobs import Job, Run, RunState
-from tenure.jobs.states import HELD
+from tenure.jobs.model.states import HELD
 from tests.jobs.support_jobs import DAY, pages
 from tests.support import eventually
 

@@ -18,9 +18,9 @@ from tenure.cluster.client.backend import RaftBackend
 from tenure.cluster.client.link import connection
 from tenure.cluster.protocol.codec import pack
 from tenure.cluster.protocol.codes import Op
-from tenure.jobs import states
 from tenure.jobs.decorators import definition_of
-from tenure.jobs.records import Owner
+from tenure.jobs.model import states
+from tenure.jobs.model.records import Owner
 from tenure.jobs.storage.access import BackendAccess
 from tenure.stores.runner import StoreLoop
 from tenure.testing import NodeGroup, eventually

@@ -13,7 +13,7 @@ from uuid import uuid4
 import pytest
 
 import tenure
-from tenure.core.runtime.steps import without_loop
+from tenure.runtime.steps import without_loop
 
 T = TypeVar("T")
 

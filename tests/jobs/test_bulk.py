@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure.core.runtime.steps import without_loop
-from tenure.jobs.bulk import CONSECUTIVE_OUTAGES_MAX, for_runs
-from tenure.jobs.records import JobHistory
+from tenure.jobs.admin.bulk import CONSECUTIVE_OUTAGES_MAX, for_runs
+from tenure.jobs.model.records import JobHistory
 from tenure.jobs.storage import JobStorage
+from tenure.runtime.steps import without_loop
 from tenure.testing import FakeCoordinator
 
 pytestmark = pytest.mark.quick

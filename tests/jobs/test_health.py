@@ -14,14 +14,15 @@ import pytest
 import tenure
 from tenure.core.backend import Write
 from tenure.core.index import Position
-from tenure.core.runtime.steps import without_loop
-from tenure.jobs import Run, health
-from tenure.jobs.health import NO_WORKER_S
-from tenure.jobs.logs import FAILURE_ERROR_EVERY_S
-from tenure.jobs.records import LATE_AFTER_S, Duplicate, Intent
-from tenure.jobs.status import read_status
+from tenure.jobs import Run
+from tenure.jobs.admin import health
+from tenure.jobs.admin.health import NO_WORKER_S
+from tenure.jobs.admin.status import read_status
+from tenure.jobs.model.logs import FAILURE_ERROR_EVERY_S
+from tenure.jobs.model.records import LATE_AFTER_S, Duplicate, Intent
 from tenure.jobs.storage import JobStorage, queues
 from tenure.jobs.storage.access import BackendAccess
+from tenure.runtime.steps import without_loop
 from tenure.testing import Crash, FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import DAY, crash, kill, pages, states, stepping
 from tests.jobs.support_schedules import KINDS, NEVER, PATIENCE_S, PERIOD, Timeline, periodic, problem_ids

@@ -7,8 +7,9 @@ from typing import Any
 
 import pytest
 
-from tenure.jobs.health import findings
-from tenure.jobs.records import (
+from tenure.jobs.admin.health import findings
+from tenure.jobs.admin.status import JobStatus
+from tenure.jobs.model.records import (
     Control,
     Cursor,
     Execution,
@@ -24,7 +25,6 @@ from tenure.jobs.records import (
     Work,
     WorkerRecord,
 )
-from tenure.jobs.status import JobStatus
 
 pytestmark = [pytest.mark.quick, pytest.mark.shows("L19")]
 

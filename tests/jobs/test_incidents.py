@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from tenure.core.backend import Loss, with_loss
-from tenure.jobs import incidents
-from tenure.jobs.incidents import PERIODS_KEPT, Answer, Incidents, incidents_of
-from tenure.jobs.records import IncidentLog, LoopItem, LostPeriod, OncePer, Origin, StoredRun
+from tenure.jobs.model import incidents
+from tenure.jobs.model.incidents import PERIODS_KEPT, Answer, Incidents, incidents_of
+from tenure.jobs.model.records import IncidentLog, LoopItem, LostPeriod, OncePer, Origin, StoredRun
 
 pytestmark = [pytest.mark.quick, pytest.mark.shows("K13")]
 

@@ -11,14 +11,14 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure.core.runtime.steps import without_loop
 from tenure.jobs import ItemCounts, Job, Run
 from tenure.jobs.attempt.loop import PAUSE_AFTER_DEATHS, PAUSE_MAX_S
-from tenure.jobs.items import RATE_SLACK_S
-from tenure.jobs.records import Failure
-from tenure.jobs.states import DEATHS_MAX, SUSPICIOUS_DEATHS
+from tenure.jobs.execution.items import RATE_SLACK_S
+from tenure.jobs.model.records import Failure
+from tenure.jobs.model.states import DEATHS_MAX, SUSPICIOUS_DEATHS
 from tenure.jobs.storage import JobStorage, keys
 from tenure.recipes import Limit
+from tenure.runtime.steps import without_loop
 from tenure.testing import Crash, FakeCoordinator, JobDriver, every_crash
 from tests.jobs.support_jobs import DAY, QUICK, Killed, Service, crash, kill, pages, states, stored, sweep_now
 from tests.jobs.support_schedules import NEVER
@@ -344,7 +344,7 @@ def test_loop_whose_workers_keep_dying_does_not_wait_for_the_retries_of_another(
     tenure_local: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Deaths during that wait would count against the loop, and finally fail it."""
-    monkeypatch.setattr("tenure.jobs.items.LEASE_WAIT_S", 3600.0)
+    monkeypatch.setattr("tenure.jobs.execution.items.LEASE_WAIT_S", 3600.0)
     job = tenure.job(tenure_local, "job", each=pages([1]), once_per="run")(lambda run, item: None)
     job.submit("a")
     loop = stored(tenure_local)

@@ -11,10 +11,10 @@ import tenure
 from tenure.cluster._table import TABLE_LIMITS
 from tenure.cluster.client import rows
 from tenure.core.limits import FULL_THRESHOLD, RECORD_VALUE_MAX_BYTES
-from tenure.core.runtime.steps import without_loop
-from tenure.jobs import Job, Run, capacity, sweep
-from tenure.jobs.storage import JobStorage
+from tenure.jobs import Job, Run, sweep
+from tenure.jobs.storage import JobStorage, capacity
 from tenure.jobs.worker import dispatcher
+from tenure.runtime.steps import without_loop
 from tenure.testing import FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import (
     DAY,

@@ -8,7 +8,7 @@ import pytest
 
 import tenure
 from tenure.jobs import Run
-from tenure.jobs.records import SKIPS_KEPT
+from tenure.jobs.model.records import SKIPS_KEPT
 from tenure.testing import FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import DAY, Service, pages
 from tests.jobs.support_schedules import KINDS, PATIENCE_S, PERIOD, Timeline, advance_until, periodic

@@ -11,13 +11,13 @@ import pytest
 
 import tenure
 from tenure.core.backend import Write
-from tenure.core.runtime.io_thread import on_io_thread
-from tenure.core.runtime.steps import without_loop
 from tenure.errors import VersionConflictError
 from tenure.jobs import Run
 from tenure.jobs.storage import JobStorage, access
 from tenure.jobs.storage.access import BackendAccess
 from tenure.jobs.worker import dispatcher
+from tenure.runtime.io_thread import on_io_thread
+from tenure.runtime.steps import without_loop
 from tenure.testing import FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import (
     DAY,

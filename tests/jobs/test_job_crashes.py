@@ -14,15 +14,15 @@ import pytest
 import tenure
 from tenure.core.backend import Write
 from tenure.core.index import RESERVATION_S
-from tenure.core.runtime.steps import without_loop
 from tenure.jobs import Job, Run
 from tenure.jobs.attempt import supervisor
 from tenure.jobs.decorators import definition_of
-from tenure.jobs.records import StoredRun
+from tenure.jobs.model.records import StoredRun
 from tenure.jobs.storage.access import BackendAccess
 from tenure.jobs.storage.encoding import decode_run
 from tenure.jobs.worker import dispatcher
 from tenure.jobs.worker.inline import InlineWorker
+from tenure.runtime.steps import without_loop
 from tenure.testing import FakeCoordinator, JobDriver
 from tests.contract.support_backend import plain
 from tests.jobs.support_jobs import DAY, QUICK, Killed, Service, open_keys, pages

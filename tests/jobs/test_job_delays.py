@@ -105,7 +105,7 @@ def test_submit_by_name_works_without_job_code(coordinator: tenure.Coordinator) 
 def test_submit_by_name_refuses_an_unknown_job_and_a_schedule(
     tenure_local: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tenure.jobs.admin.REGISTRATION_RETRY_DELAYS_S", ())
+    monkeypatch.setattr("tenure.jobs.admin.api.REGISTRATION_RETRY_DELAYS_S", ())
     with tenure.scheduled(tenure_local, "report", every=DAY)(print):
         eventually(tenure_local.jobs.names, 20)
     for name, message in [("reprot", "no job is registered"), ("report", "is a schedule")]:

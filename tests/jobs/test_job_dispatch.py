@@ -11,15 +11,15 @@ import pytest
 
 import tenure
 from tenure.core.backend import Write
-from tenure.core.runtime.steps import without_loop
-from tenure.jobs import turns
 from tenure.jobs.attempt.claim import owner_of
-from tenure.jobs.executor import Disposition
-from tenure.jobs.records import WorkerRecord
+from tenure.jobs.execution import turns
+from tenure.jobs.execution.executor import Disposition
+from tenure.jobs.model.records import WorkerRecord
 from tenure.jobs.storage import JobStorage, keys
 from tenure.jobs.storage.access import FIRST_PAGE, BackendAccess
 from tenure.jobs.storage.queues import RING_SIZE, ring_place
 from tenure.jobs.worker import dispatcher, served
+from tenure.runtime.steps import without_loop
 from tenure.testing import FakeCoordinator, JobDriver, eventually
 from tests.jobs.support_jobs import QUICK, crash, kill, open_keys
 

@@ -8,7 +8,7 @@ import pytest
 
 import tenure
 from tenure.jobs import Run
-from tenure.jobs.items import TURN_S
+from tenure.jobs.execution.items import TURN_S
 from tenure.testing import FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import DAY, QUICK, pages, states
 from tests.jobs.support_schedules import NEVER

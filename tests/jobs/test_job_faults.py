@@ -15,11 +15,11 @@ import pytest
 
 import tenure
 from tenure.core.backend import Write
-from tenure.core.runtime.steps import without_loop
 from tenure.errors import VersionConflictError
 from tenure.jobs import Job, Run
 from tenure.jobs.decorators import definition_of
 from tenure.jobs.storage import JobStorage, queues
+from tenure.runtime.steps import without_loop
 from tenure.testing import Crash, FakeCoordinator, JobDriver
 from tests.contract.support_backend import plain
 from tests.jobs.support_jobs import (

@@ -14,10 +14,10 @@ from uuid import uuid4
 import pytest
 
 import tenure
-from tenure.core.runtime.steps import without_loop
 from tenure.jobs import Run
 from tenure.jobs.decorators import definition_of
 from tenure.jobs.storage import JobStorage
+from tenure.runtime.steps import without_loop
 from tests.cli.support_cli import environ
 from tests.jobs.support_embedded import Group
 from tests.jobs.support_jobs import states

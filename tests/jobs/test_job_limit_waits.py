@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure.jobs.records import LATE_AFTER_S
+from tenure.jobs.model.records import LATE_AFTER_S
 from tenure.recipes import Limit
 from tenure.testing import FakeCoordinator, JobDriver
 from tests.jobs.support_timeouts import TIMEOUT_S, Timeouts

@@ -14,7 +14,7 @@ import pytest
 
 import tenure
 from tenure.integrations import _listing
-from tenure.jobs import admin
+from tenure.jobs.admin import api as admin
 from tenure.testing import FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import DAY, pages
 from tests.support import eventually

@@ -16,12 +16,12 @@ import pytest
 
 import tenure
 from tenure.core.backend import OutboxRow
-from tenure.core.runtime.steps import without_loop
 from tenure.jobs.decorators import definition_of
 from tenure.jobs.storage import JobStorage
 from tenure.jobs.storage.access import BackendAccess
 from tenure.jobs.transactions import outbox
 from tenure.jobs.worker import dispatcher
+from tenure.runtime.steps import without_loop
 from tenure.testing import FakeCoordinator, JobDriver, eventually
 from tests.jobs.support_jobs import DAY, Killed, before_write, kill, states, stored
 from tests.jobs.support_transactions import POSTGRESQL, Shop, awaited

@@ -13,7 +13,7 @@ import pytest
 import tenure
 from tenure.jobs import Run
 from tenure.jobs.definition import ITEM_CONCURRENCY_MAX
-from tenure.jobs.items import _Pace
+from tenure.jobs.execution.items import _Pace
 from tenure.testing import FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import DAY, QUICK, Killed, Service, kill, pages, record_writes, states, stored
 from tests.support import eventually

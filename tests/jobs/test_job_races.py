@@ -9,9 +9,9 @@ from uuid import uuid4
 import pytest
 
 import tenure
-from tenure.core.runtime.steps import without_loop
-from tenure.jobs import Run, listing
-from tenure.jobs.storage import JobStorage
+from tenure.jobs import Run
+from tenure.jobs.storage import JobStorage, listing
+from tenure.runtime.steps import without_loop
 from tenure.stores.lookup import NAMESPACE
 from tenure.stores.providers.memory import MemoryStore
 from tenure.testing import FakeCoordinator, JobDriver

@@ -9,7 +9,7 @@ import pytest
 
 import tenure
 from tenure.jobs import Run
-from tenure.jobs.states import WORKER_LOST
+from tenure.jobs.model.states import WORKER_LOST
 from tenure.testing import FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import DAY, QUICK, Killed, Service, crash, kill, pages, states
 

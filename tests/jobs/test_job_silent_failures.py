@@ -10,7 +10,7 @@ import pytest
 
 import tenure
 from tenure.jobs import AsyncRun, Run
-from tenure.jobs.health import NO_WORKER_S
+from tenure.jobs.admin.health import NO_WORKER_S
 from tenure.testing import Crash, FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import DAY, QUICK, before_write, only, states, stepping
 

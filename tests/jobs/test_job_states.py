@@ -8,9 +8,9 @@ from typing import Any, get_args
 
 import pytest
 
-from tenure.jobs import states
-from tenure.jobs.records import Execution, Intent, Origin, Owner, Resolution, State, Step, StoredRun, Work
-from tenure.jobs.states import Event, RetryPolicy, Transition
+from tenure.jobs.model import states
+from tenure.jobs.model.records import Execution, Intent, Origin, Owner, Resolution, State, Step, StoredRun, Work
+from tenure.jobs.model.states import Event, RetryPolicy, Transition
 
 pytestmark = pytest.mark.quick
 

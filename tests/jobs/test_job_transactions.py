@@ -15,10 +15,11 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure.core.runtime.steps import without_loop
+from tenure.jobs.attempt import step_table
 from tenure.jobs.decorators import definition_of
 from tenure.jobs.storage import JobStorage
-from tenure.jobs.transactions import databases, step_table
+from tenure.jobs.transactions import databases
+from tenure.runtime.steps import without_loop
 from tenure.testing import Crash, FakeCoordinator, JobDriver, every_crash
 from tests.jobs.support_jobs import QUICK, Killed, crash, kill, pages, stored, sweep_unconditionally
 from tests.jobs.support_transactions import POSTGRESQL, SQLITE, Shop, awaited

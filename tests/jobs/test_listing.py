@@ -9,13 +9,14 @@ import pytest
 
 import tenure
 from tenure.core.index import TAKE_MAX, Indexed
-from tenure.core.runtime.steps import without_loop
-from tenure.jobs import ItemCounts, NonRetryableError, Run, status, sweep
-from tenure.jobs import states as machine
-from tenure.jobs.health import NO_WORKER_S
-from tenure.jobs.records import Owner
+from tenure.jobs import ItemCounts, NonRetryableError, Run, sweep
+from tenure.jobs.admin import status
+from tenure.jobs.admin.health import NO_WORKER_S
+from tenure.jobs.model import states as machine
+from tenure.jobs.model.records import Owner
 from tenure.jobs.storage import JobStorage
 from tenure.jobs.storage.access import BackendAccess
+from tenure.runtime.steps import without_loop
 from tenure.testing import FakeCoordinator
 from tests.jobs.support_jobs import pages, stored, sweep_now
 from tests.support import eventually

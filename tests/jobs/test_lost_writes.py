@@ -10,12 +10,12 @@ import pytest
 
 import tenure
 from tenure.core.backend import Write
-from tenure.core.errors import VersionConflictError
-from tenure.core.runtime.steps import without_loop
 from tenure.jobs import NotDone, Run
-from tenure.jobs.states import HELD
+from tenure.jobs.model.states import HELD
 from tenure.jobs.storage import JobStorage, queues
 from tenure.jobs.storage.encoding import decode_run
+from tenure.runtime.errors import VersionConflictError
+from tenure.runtime.steps import without_loop
 from tenure.testing import Crash, FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import DAY, Service, only, pages, states, stepping
 from tests.jobs.support_schedules import KINDS, NEVER, PERIOD, Timeline, outcomes, periodic, problem_ids

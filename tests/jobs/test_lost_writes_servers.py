@@ -16,8 +16,8 @@ import pytest
 
 import tenure
 from tenure.cli import main
+from tenure.jobs.attempt import step_table
 from tenure.jobs.storage import JobStorage
-from tenure.jobs.transactions import step_table
 from tenure.stores.rules import losses
 from tests.cluster.test_backup import run_json
 from tests.jobs.support_jobs import stepping

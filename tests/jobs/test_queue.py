@@ -17,15 +17,16 @@ import tenure
 from tenure.core.backend import Write
 from tenure.core.index import Want
 from tenure.core.promises import Promises
-from tenure.core.runtime.steps import without_loop
-from tenure.jobs import Run, slots
+from tenure.jobs import Run
 from tenure.jobs.decorators import definition_of
+from tenure.jobs.execution import slots
 from tenure.jobs.storage import JobStorage
 from tenure.jobs.storage.access import BackendAccess
 from tenure.jobs.worker import dispatcher, ring, taker
 from tenure.jobs.worker.cleaner import Cleaner
 from tenure.jobs.worker.rescuer import Rescuer
 from tenure.jobs.worker.taker import Taker
+from tenure.runtime.steps import without_loop
 from tenure.testing import eventually
 from tests.jobs.support_queue import Counts, add_idle_runs, backend, kinds, workers
 

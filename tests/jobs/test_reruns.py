@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure.core.runtime.steps import without_loop
 from tenure.jobs import ItemCounts, Job, NonRetryableError, Run, sweep
-from tenure.jobs import states as machine
 from tenure.jobs.decorators import definition_of
-from tenure.jobs.records import HISTORY_LENGTH, LoopProgress
+from tenure.jobs.model import states as machine
+from tenure.jobs.model.records import HISTORY_LENGTH, LoopProgress
+from tenure.jobs.model.times import ms_of, run_id
 from tenure.jobs.storage import JobStorage
-from tenure.jobs.times import ms_of, run_id
+from tenure.runtime.steps import without_loop
 from tenure.testing import FakeCoordinator, JobDriver, every_crash
 from tests.jobs.support_jobs import QUICK, Service, before_write, only, pages, stored, stored_keys, sweep_now
 from tests.jobs.support_schedules import PERIOD, Timeline, periodic

@@ -13,9 +13,9 @@ from uuid import uuid4
 import pytest
 
 import tenure
-from tenure.core.runtime.steps import without_loop
 from tenure.jobs.decorators import definition_of
 from tenure.jobs.storage import JobStorage
+from tenure.runtime.steps import without_loop
 from tests.jobs.support_jobs import DAY, sweep_unconditionally
 from tests.jobs.support_schedules import PATIENCE_S, periodic, problem_ids
 from tests.stores.support_postgresql import DurablePostgres

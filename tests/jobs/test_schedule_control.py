@@ -8,11 +8,11 @@ from datetime import datetime, timezone
 import pytest
 
 import tenure
-from tenure.core.runtime.steps import without_loop
 from tenure.jobs import Run
-from tenure.jobs.records import HISTORY_LENGTH
+from tenure.jobs.model.records import HISTORY_LENGTH
 from tenure.jobs.storage import JobStorage
 from tenure.jobs.worker.dispatcher import POLL_S
+from tenure.runtime.steps import without_loop
 from tenure.testing import FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import before_write
 from tests.jobs.support_schedules import FORMS, KINDS, NEVER, PATIENCE_S, PERIOD, Timeline, outcomes, periodic, serving

@@ -17,7 +17,7 @@ import pytest
 
 import tenure
 from tenure.core.backend import Write
-from tenure.jobs.states import WORKER_LOST
+from tenure.jobs.model.states import WORKER_LOST
 from tenure.jobs.storage.access import BackendAccess
 from tenure.testing import Crash, FakeCoordinator, JobDriver
 from tests.electors.support_tasks import waiting

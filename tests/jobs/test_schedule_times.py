@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tenure.core.errors import UsageError
-from tenure.jobs.incidents import Incidents
-from tenure.jobs.records import Control, LostPeriod, Pause, Skip
-from tenure.jobs.ticker import MISSED_AFTER_MS, Decision, Gap, decide, gaps_of
-from tenure.jobs.times import Cron, Every, Plan, moment, zone_of
+from tenure.jobs.execution.ticker import MISSED_AFTER_MS, Decision, Gap, decide, gaps_of
+from tenure.jobs.model.incidents import Incidents
+from tenure.jobs.model.records import Control, LostPeriod, Pause, Skip
+from tenure.jobs.model.times import Cron, Every, Plan, moment, zone_of
+from tenure.runtime.errors import UsageError
 
 pytestmark = pytest.mark.quick
 

@@ -19,10 +19,10 @@ import tenure.aio
 from tenure import UsageError
 from tenure._connect_raft import raft_of
 from tenure.core.limits import SCHEDULE_EVERY_MAX_MS, SCHEDULE_EVERY_MIN_MS, SCHEDULE_JITTER_MAX_MS
-from tenure.core.runtime.steps import without_loop
 from tenure.jobs import AsyncJob, Job
-from tenure.jobs.records import HISTORY_LENGTH, JobHistory
+from tenure.jobs.model.records import HISTORY_LENGTH, JobHistory
 from tenure.jobs.storage import JobStorage
+from tenure.runtime.steps import without_loop
 from tenure.testing import FakeCoordinator, JobDriver
 from tests.electors.support_tasks import waiting
 from tests.jobs.support_jobs import stored_keys

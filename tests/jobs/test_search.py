@@ -11,9 +11,10 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure.core.runtime.steps import without_loop
-from tenure.jobs import NonRetryableError, Run, search, sweep
+from tenure.jobs import NonRetryableError, Run, sweep
+from tenure.jobs.admin import search
 from tenure.jobs.storage import JobStorage
+from tenure.runtime.steps import without_loop
 from tenure.testing import FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import QUICK, pages, stored, sweep_now
 from tests.jobs.test_lost_writes import Backup

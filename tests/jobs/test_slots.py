@@ -8,8 +8,9 @@ from collections.abc import Iterator
 import pytest
 
 import tenure
-from tenure.jobs import Run, slots
+from tenure.jobs import Run
 from tenure.jobs.decorators import definition_of
+from tenure.jobs.execution import slots
 from tenure.jobs.worker.taker import Feed
 from tenure.testing import eventually
 from tests.jobs.support_jobs import states

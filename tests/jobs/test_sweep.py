@@ -11,11 +11,11 @@ import tenure
 from tenure.cluster.protocol.limits import POSITION_BYTES, RECORDS_MAX, RECORDS_MAX_BYTES
 from tenure.core.index import Indexed
 from tenure.core.limits import FULL_THRESHOLD
-from tenure.core.runtime.steps import without_loop
 from tenure.jobs import Job, Run, sweep
-from tenure.jobs.records import HISTORY_LENGTH
+from tenure.jobs.model.records import HISTORY_LENGTH
 from tenure.jobs.storage import JobStorage
 from tenure.jobs.storage.access import FIRST_PAGE, BackendAccess
+from tenure.runtime.steps import without_loop
 from tenure.testing import FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import DAY, QUICK, Service, crash, kill, pages, states, stepping, stored_keys, sweep_now
 

@@ -25,7 +25,7 @@ import tenure.observe
 from tenure.cluster.replica import metrics
 from tenure.core.holder_metrics import NAME_GAUGES
 from tenure.health.backend import BACKEND_KINDS
-from tenure.jobs.health import PROBLEM_KINDS
+from tenure.jobs.admin.health import PROBLEM_KINDS
 from tenure.observe.metrics import COUNTERS, HISTOGRAMS
 from tests.cluster.support_metrics import MeteredGroup, fetch
 from tests.docs.markdown import anchors, rows, typed

@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure.core.runtime.steps import without_loop
 from tenure.jobs import RunState
 from tenure.observe import JobObserver, add_job_observer, remove_job_observer
+from tenure.runtime.steps import without_loop
 from tenure.testing import FakeCoordinator
 from tests.cli.support_cli import environ
 from tests.docs.markdown import examples

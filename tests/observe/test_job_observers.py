@@ -12,8 +12,6 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 import tenure
-from tenure.core.errors import UsageError
-from tenure.core.runtime.io_thread import on_io_thread
 from tenure.observe import (
     JobCall,
     JobCallResult,
@@ -25,6 +23,8 @@ from tenure.observe import (
     add_job_observer,
 )
 from tenure.observe.metrics import JOB_NAMES_MAX, OTHER, STEP_NAMES_MAX
+from tenure.runtime.errors import UsageError
+from tenure.runtime.io_thread import on_io_thread
 from tenure.testing import FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import DAY, QUICK, crash, kill, pages, stepping, stored
 from tests.observe.support_observers import Form, observing, run_example

@@ -31,11 +31,11 @@ SHARED_CLASS_NAMES = {
 
 # The layers of docs/architecture.md, lowest first. A module belongs to the longest name that it starts with.
 LAYERS = {
+    "runtime": "runtime",
     "foundation": "core",
     "adapters": "stores.providers stores.store stores.index stores.connections",
     "backends": "stores cluster",
-    "leases": "core.coordinator core.api_base core.candidate_api core.lease core.lease_set core.members core.records "
-    "core.watch",
+    "leases": "core.api",
     "features": "jobs electors strategic recipes observe fencing health",
     "coordinator": "_coordinator _connect _connect_raft _serve",
     "public names": "__init__ aio errors types",
@@ -133,7 +133,7 @@ def test_only_the_state_machine_assigns_the_state_and_attempts_of_a_run() -> Non
         for name in files("src/tenure")
         if any(found.module.startswith("tenure.jobs") for found in imports(name)) and any(map(assigns, nodes(name)))
     }
-    assert assigning == {"src/tenure/jobs/states.py"}
+    assert assigning == {"src/tenure/jobs/model/states.py"}
 
 
 def test_only_job_storage_builds_job_keys() -> None:

@@ -15,7 +15,7 @@ import pytest
 
 import tenure
 from tenure.core.index import TAKE_MAX
-from tenure.core.runtime import logs
+from tenure.runtime import logs
 from tenure.stores import Seen, Swap, holding, lookup
 from tenure.stores.backend import StoreBackend
 from tenure.stores.providers.memory import MemoryStore

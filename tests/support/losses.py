@@ -9,9 +9,9 @@ from datetime import datetime, timezone
 
 import tenure
 from tenure.core.backend import Loss
-from tenure.core.runtime.steps import without_loop
-from tenure.jobs.records import LostPeriod
+from tenure.jobs.model.records import LostPeriod
 from tenure.jobs.storage import JobStorage
+from tenure.runtime.steps import without_loop
 from tests.support import eventually
 
 PATIENCE_S = 30.0

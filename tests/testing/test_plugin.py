@@ -34,7 +34,7 @@ def test_it(tenure_local, caplog):
         tenure_local.acquire("job").release()
 
 def test_next_test_gets_no_leftover_records(caplog):
-    from tenure.core.runtime import logs
+    from tenure.runtime import logs
     logs.flush()
     assert not caplog.records
 """

@@ -16,8 +16,7 @@ from typing import Any
 from unittest import mock
 
 import tenure
-from tenure.core.runtime.steps import without_loop
-from tenure.jobs.records import (
+from tenure.jobs.model.records import (
     HISTORY_LENGTH,
     Cursor,
     JobHistory,
@@ -28,8 +27,9 @@ from tenure.jobs.records import (
     WorkerRecord,
     describe,
 )
+from tenure.jobs.model.times import Plan, run_id
 from tenure.jobs.storage import JobStorage
-from tenure.jobs.times import Plan, run_id
+from tenure.runtime.steps import without_loop
 from tests.support import eventually
 
 NODES = ("web-1:811", "web-2:4711", "web-3:92")

@@ -10,8 +10,8 @@ import pytest
 
 import tenure
 from tenure.core.holder_metrics import RECENT_MAX, RECENT_S, Holder, holder_lines
-from tenure.electors import leader as leaders
-from tenure.electors.campaign import Preference
+from tenure.electors.leadership import leader as leaders
+from tenure.electors.leadership.campaign import Preference
 from tests.support import eventually
 from tests.web.support import VIEWER, serving
 

@@ -24,8 +24,8 @@ from tenure.cluster.platform.ports import Hello
 from tenure.cluster.platform.sockets import allow_descriptors
 from tenure.cluster.protocol.codec import frame, pack
 from tenure.cluster.protocol.codes import Op
-from tenure.jobs.codec import encode
-from tenure.jobs.records import Registration
+from tenure.jobs.model.codec import encode
+from tenure.jobs.model.records import Registration
 from tenure.testing import NodeGroup
 from tests.cli import support_cli
 from tests.support import eventually

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure.core.runtime.steps import without_loop
-from tenure.jobs.records import Registration, StoredRun
-from tenure.jobs.status import JobStatus, RunFailure, read_status
+from tenure.jobs.admin.status import JobStatus, RunFailure, read_status
+from tenure.jobs.model.records import Registration, StoredRun
 from tenure.jobs.storage import JobStorage
+from tenure.runtime.steps import without_loop
 from tenure.testing import FakeCoordinator
 from tests.support import eventually
 from tests.web.support_shop import idle_worker, past, timed

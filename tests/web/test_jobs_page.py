@@ -11,9 +11,9 @@ import pytest
 
 import tenure
 import tenure.types
-from tenure.core.runtime.steps import without_loop
-from tenure.jobs.records import Cursor, Duplicate, Intent, Registration
+from tenure.jobs.model.records import Cursor, Duplicate, Intent, Registration
 from tenure.jobs.storage import JobStorage
+from tenure.runtime.steps import without_loop
 from tests.support import eventually
 from tests.support.losses import open_incident
 from tests.web.support import ADMIN, VIEWER, serving

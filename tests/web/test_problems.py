@@ -18,11 +18,11 @@ import pytest
 import tenure
 from tenure.cli import jobs as command
 from tenure.cli import main
-from tenure.core.runtime.steps import without_loop
-from tenure.jobs import status as job_status
-from tenure.jobs.health import NO_WORKER_S, PROBLEM_KINDS
-from tenure.jobs.records import LATE_AFTER_S, Duplicate, Intent, Registration
+from tenure.jobs.admin import status as job_status
+from tenure.jobs.admin.health import NO_WORKER_S, PROBLEM_KINDS
+from tenure.jobs.model.records import LATE_AFTER_S, Duplicate, Intent, Registration
 from tenure.jobs.storage import JobStorage
+from tenure.runtime.steps import without_loop
 from tenure.testing import FakeCoordinator
 from tests.support import eventually
 

@@ -11,9 +11,9 @@ from uuid import UUID
 import pytest
 
 import tenure
-from tenure.core.runtime.steps import without_loop
-from tenure.jobs.records import Failure, StoredRun
+from tenure.jobs.model.records import Failure, StoredRun
 from tenure.jobs.storage import JobStorage
+from tenure.runtime.steps import without_loop
 from tests.jobs.support_jobs import Service, pages
 from tests.support import eventually
 from tests.web.support import ADMIN, VIEWER, serving

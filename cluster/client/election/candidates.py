@@ -11,7 +11,7 @@ from tenure.cluster.protocol.codec import pack, unpack
 from tenure.cluster.protocol.limits import CANDIDATE_INFO_MAX_BYTES
 from tenure.core import arguments
 from tenure.core.candidates import CandidateInfo, Candidates
-from tenure.core.errors import UsageError
+from tenure.runtime.errors import UsageError
 
 
 class EncodedCandidate(NamedTuple):

@@ -11,8 +11,8 @@ from tenure.cluster.client.link.request import Request
 from tenure.cluster.client.replies import Reply
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.core.limits import ACQUIRE_ALL_MAX_NAMES
-from tenure.core.runtime import logs
-from tenure.core.runtime.env import Timer
+from tenure.runtime import logs
+from tenure.runtime.env import Timer
 
 logger = logs.Logger(__name__)
 

@@ -17,7 +17,7 @@ from tenure.cluster.platform.ports import Connection, Env, Welcome
 from tenure.cluster.protocol.codec import frame, pack, unpack
 from tenure.cluster.protocol.codes import Op
 from tenure.cluster.protocol.limits import REPLY_MAX_BYTES
-from tenure.core.runtime.env import is_closed_loop
+from tenure.runtime.env import is_closed_loop
 
 SENT_LOG_STEP_S: Final = 0.001
 SENT_LOG_MAX: Final = 4096

@@ -13,8 +13,8 @@ from tenure.cluster.net.secrets import Secrets
 from tenure.cluster.net.tls import Credentials
 from tenure.cluster.platform.ports import Connection, Env, Hello, Welcome
 from tenure.cluster.platform.resolver import is_numeric
-from tenure.core.errors import UsageError
-from tenure.core.runtime.address import Address
+from tenure.runtime.address import Address
+from tenure.runtime.errors import UsageError
 
 DIAL_TIMEOUT_S: Final = 2.0
 ENDPOINTS_MAX: Final = 64

@@ -12,7 +12,7 @@ from tenure.cluster.protocol.codec import frame, pack, unpack
 from tenure.cluster.protocol.codes import Op
 from tenure.cluster.protocol.maps import from_map
 from tenure.cluster.protocol.status import NodeStatus
-from tenure.core.errors import CoordinationError
+from tenure.runtime.errors import CoordinationError
 
 LINK_ERRORS: Final = (OSError, asyncio.TimeoutError, CoordinationError)
 """What opening or using a ``DirectLink`` can raise."""

@@ -26,9 +26,9 @@ from tenure.cluster.protocol.codes import Status
 from tenure.cluster.protocol.limits import CLIENT_KEY_BYTES
 from tenure.cluster.protocol.operations import ID_BYTES
 from tenure.core.limits import CLOCK_DRIFT
-from tenure.core.runtime import logs
-from tenure.core.runtime.call_loop import Call, CallLoop, LoopListener
-from tenure.core.runtime.waiters import Waiter, reap_closed_loops
+from tenure.runtime import logs
+from tenure.runtime.call_loop import Call, CallLoop, LoopListener
+from tenure.runtime.waiters import Waiter, reap_closed_loops
 
 logger = logs.Logger(__name__)
 

@@ -20,9 +20,9 @@ from tenure.cluster.net.discovery import Discovery
 from tenure.cluster.platform.ports import Connection, Env, Hello, Welcome
 from tenure.cluster.protocol.codes import Op, Push, Status
 from tenure.cluster.protocol.limits import MEMBERS_MAX
-from tenure.core.errors import CoordinationError
-from tenure.core.runtime import logs
-from tenure.core.runtime.env import Timer
+from tenure.runtime import logs
+from tenure.runtime.env import Timer
+from tenure.runtime.errors import CoordinationError
 
 logger = logs.Logger(__name__)
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from tenure.cluster.client.replies import FailureInfo
-from tenure.core.errors import CoordinationError
+from tenure.runtime.errors import CoordinationError
 
 # If a connection attempt takes longer than this, the next one starts in parallel.
 HEDGE_S: Final = 0.15

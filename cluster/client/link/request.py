@@ -7,8 +7,8 @@ from enum import IntEnum
 from typing import Any
 
 from tenure.cluster.client.replies import Reply
-from tenure.core.runtime.env import Timer
-from tenure.core.runtime.waiters import Awaited
+from tenure.runtime.env import Timer
+from tenure.runtime.waiters import Awaited
 
 
 class RequestState(IntEnum):

@@ -8,7 +8,7 @@ from typing import Final
 
 from tenure.cluster.client.link.request import Request
 from tenure.cluster.platform.ports import Env
-from tenure.core.runtime.env import Timer
+from tenure.runtime.env import Timer
 
 # A timeout may be reported up to this much after the deadline, but never before it.
 RESOLUTION_S: Final = 0.02

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from socket import socket
 
-from tenure.core.runtime.threads import DaemonThread
+from tenure.runtime.threads import DaemonThread
 
 COMMAND_LINE = "tenure.cli.child_process"
 EXIT_PARENT_GONE = 99

@@ -10,9 +10,9 @@ from tenure._options import CLIENT, JSON, Parser
 from tenure.cli import health
 from tenure.cli.findings import CLOCK_SKEW_MAX_S, Finding
 from tenure.cli.output import emit, emit_json, printable
-from tenure.core.errors import UsageError
 from tenure.core.plain import plain
 from tenure.health.backend import utc
+from tenure.runtime.errors import UsageError
 
 DESCRIPTION = """
 Check the configuration of the backend, and suggest a fix for each finding. The problems that the

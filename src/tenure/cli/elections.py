@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Final
 from tenure._options import CLIENT, JSON, Option, Parser, open_coordinator
 from tenure.cli.main import EXIT_FAILURE, report_problem
 from tenure.cli.output import emit, emit_json, moment, printable, table
-from tenure.core.errors import UsageError
 from tenure.core.plain import plain
-from tenure.core.runtime.steps import without_loop
+from tenure.runtime.errors import UsageError
+from tenure.runtime.steps import without_loop
 
 if TYPE_CHECKING:
-    from tenure.electors.status import ElectionError, ElectionStatus
+    from tenure.electors.reports.status import ElectionError, ElectionStatus
 
 NODES_IN_TABLE: Final = 3
 ERROR_COLUMNS: Final = 80
@@ -62,7 +62,7 @@ def declare(parser: Parser) -> None:
 
 def execute(args: argparse.Namespace) -> int:
     from tenure.core import arguments
-    from tenure.electors.status import forget_election, read_elections
+    from tenure.electors.reports.status import forget_election, read_elections
 
     arguments.prefix(args.name)
     if args.forget is not None:

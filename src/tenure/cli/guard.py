@@ -61,7 +61,7 @@ _NEVER = float("inf")
 
 
 def clock() -> float:
-    """The same clock as ``tenure.core.runtime.env.boot_clock``."""
+    """The same clock as ``tenure.runtime.env.boot_clock``."""
     return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 

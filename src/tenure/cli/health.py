@@ -8,10 +8,10 @@ import math
 
 from tenure._options import CLIENT, JSON, Parser, client_arguments
 from tenure.cli.output import emit, emit_json, moment, printable
-from tenure.core.errors import CoordinationError
 from tenure.core.plain import plain
 from tenure.core.problems import Problem
-from tenure.core.runtime.steps import without_loop
+from tenure.runtime.errors import CoordinationError
+from tenure.runtime.steps import without_loop
 
 DESCRIPTION = """
 List everything that needs an operator's attention: in the backend, in elections and in jobs. Each

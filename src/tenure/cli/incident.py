@@ -14,10 +14,10 @@ from tenure.cli.health import countdown
 from tenure.cli.job_runs import aware_time, confirm
 from tenure.cli.output import emit, emit_json, printable
 from tenure.core.plain import plain
-from tenure.core.runtime.steps import without_loop
 from tenure.health.check import read_facts
-from tenure.jobs.incidents import Answer
-from tenure.jobs.recovery import EFFECTS, STOP_ORIGINAL, Incident, check_answer, held_work, summary
+from tenure.jobs.admin.recovery import EFFECTS, STOP_ORIGINAL, Incident, check_answer, held_work, summary
+from tenure.jobs.model.incidents import Answer
+from tenure.runtime.steps import without_loop
 
 DESCRIPTION = """
 When the store may have lost writes, as after a failover, a restore or an upgrade, tenure holds the

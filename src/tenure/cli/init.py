@@ -6,7 +6,7 @@ import argparse
 
 from tenure._options import CONNECT, LOG_FORMAT, TIMEOUT, Option, Parser, log_level
 from tenure.cli.output import emit
-from tenure.core.errors import UsageError
+from tenure.runtime.errors import UsageError
 
 DESCRIPTION = """
 Create the tables or keys that tenure needs in a store. This is usually optional, because every

@@ -13,15 +13,15 @@ from typing import Any, Final
 
 from tenure._coordinator import Coordinator
 from tenure.cli.output import emit, emit_json, moment, printable
-from tenure.core.errors import UsageError
 from tenure.core.plain import plain
-from tenure.core.runtime.steps import without_loop
-from tenure.jobs import bulk, listing, status
-from tenure.jobs.records import Registration, State
-from tenure.jobs.status import RunState, group_failures
-from tenure.jobs.storage import JobStorage, run_key
-from tenure.jobs.times import ms_of, run_id
+from tenure.jobs.admin import bulk, status
+from tenure.jobs.admin.status import RunState, group_failures
+from tenure.jobs.model.records import Registration, State
+from tenure.jobs.model.times import ms_of, run_id
+from tenure.jobs.storage import JobStorage, listing, run_key
 from tenure.jobs.transactions.outbox import OutboxMover
+from tenure.runtime.errors import UsageError
+from tenure.runtime.steps import without_loop
 
 EXIT_PARTLY_DONE: Final = 1
 PROGRESS_EVERY: Final = 100

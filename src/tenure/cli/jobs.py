@@ -14,16 +14,16 @@ from tenure._options import CLIENT, JSON, Parser, open_coordinator
 from tenure.cli import job_runs
 from tenure.cli.action import Action
 from tenure.cli.output import duration, emit, emit_json, moment, printable, table
-from tenure.core.errors import UsageError
 from tenure.core.plain import plain
 from tenure.core.problems import Problem
-from tenure.core.runtime.steps import without_loop
-from tenure.jobs import health, listing, search, status
-from tenure.jobs.records import State, StoredRun
-from tenure.jobs.recovery import incident_problems
-from tenure.jobs.status import Doubt, ItemCounts, JobState, JobStatus, RunPage, RunState, ScheduledRun
-from tenure.jobs.storage import JobStorage
-from tenure.jobs.values import Item, item_text, value_text
+from tenure.jobs.admin import health, search, status
+from tenure.jobs.admin.recovery import incident_problems
+from tenure.jobs.admin.status import Doubt, ItemCounts, JobState, JobStatus, RunPage, RunState, ScheduledRun
+from tenure.jobs.model.records import State, StoredRun
+from tenure.jobs.model.values import Item, item_text, value_text
+from tenure.jobs.storage import JobStorage, listing
+from tenure.runtime.errors import UsageError
+from tenure.runtime.steps import without_loop
 
 EXIT_PROBLEMS = 1
 # Secondary tables are truncated to this many rows.

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 from tenure._options import CLIENT, JSON, Option, Parser, count, open_coordinator
 from tenure.cli.output import duration, emit, emit_json, moment, printable, table
-from tenure.core.errors import UsageError
 from tenure.core.plain import plain
+from tenure.runtime.errors import UsageError
 
 if TYPE_CHECKING:
     from tenure._coordinator import Coordinator

@@ -21,15 +21,15 @@ from tenure._options import CLIENT, Option, Parser, count, open_coordinator_asyn
 from tenure.cli.guarded_command import GuardedCommand
 from tenure.cli.main import EXIT_FAILURE, EXIT_NOT_GRANTED, Signalled, report_error, report_problem
 from tenure.cli.output import printable
-from tenure.core.errors import CoordinationError, LeaseLostError, UsageError
 from tenure.core.limits import LEASE_MAX_MS, LEASE_MIN_MS, RENEWED_LEASE_S, TOKEN_MAX, WAIT_MAX_S
-from tenure.core.runtime.env import boot_clock
 from tenure.core.values import Outcome
+from tenure.runtime.env import boot_clock
+from tenure.runtime.errors import CoordinationError, LeaseLostError, UsageError
 
 if TYPE_CHECKING:
     from tenure._coordinator import AsyncCoordinator
-    from tenure.core.lease import AsyncLease
-    from tenure.electors.campaign import Preference
+    from tenure.core.api.lease import AsyncLease
+    from tenure.electors.leadership.campaign import Preference
 
 T = TypeVar("T")
 
@@ -164,7 +164,7 @@ def execute(args: argparse.Namespace) -> int:
 
 def _preference(args: argparse.Namespace) -> Preference:
     from tenure import strategic
-    from tenure.electors.campaign import Preference
+    from tenure.electors.leadership.campaign import Preference
 
     strategy = None if args.strategy is None else getattr(strategic, _STRATEGIES[args.strategy])()
     try:
@@ -203,9 +203,9 @@ class Bid:
     """This process's part in the election. With ``--preempt-after`` it behaves as a latch that leads only once."""
 
     def __init__(self, coordinator: AsyncCoordinator, args: argparse.Namespace, preference: Preference) -> None:
-        from tenure.electors.campaign import Campaign
+        from tenure.electors.leadership.campaign import Campaign
         from tenure.electors.options import ElectionOptions
-        from tenure.electors.presence import UNPUBLISHED, Participation
+        from tenure.electors.reports.presence import UNPUBLISHED, Participation
 
         self._args = args
         self._requested = asyncio.Event()
@@ -249,7 +249,7 @@ async def until_signal(work: Coroutine[Any, Any, T], signals: asyncio.Queue[int]
         number.cancel()
         return task.result()
     from tenure._coordinator import AsyncCoordinator
-    from tenure.core.lease import AsyncLease
+    from tenure.core.api.lease import AsyncLease
 
     task.cancel()
     await asyncio.wait({task})

@@ -17,8 +17,8 @@ from typing import Any
 from tenure._options import Parser
 from tenure.cli.action import Action
 from tenure.cli.output import background_stderr, configure_logging
-from tenure.core.errors import CoordinationError, Indeterminate, Unavailable, UsageError, with_hint
-from tenure.core.runtime import logs
+from tenure.runtime import logs
+from tenure.runtime.errors import CoordinationError, Indeterminate, Unavailable, UsageError, with_hint
 
 EXIT_FAILURE = 1
 EXIT_USAGE = 2

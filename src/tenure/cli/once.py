@@ -23,13 +23,13 @@ from tenure.cli.lock import (
 )
 from tenure.cli.main import EXIT_FAILURE, EXIT_NOT_GRANTED, EXIT_UNAVAILABLE, report_error, report_problem
 from tenure.cli.output import background_stderr, printable
-from tenure.core.errors import CoordinationError
-from tenure.core.lease import AsyncLease
+from tenure.core.api.lease import AsyncLease
 from tenure.core.limits import WAIT_MAX_S
 from tenure.electors.context import current_lease
 from tenure.electors.options import ElectionOptions
 from tenure.electors.results import Skipped
 from tenure.recipes.migration import AsyncMigrationGate, Failed, MigrationOutcome, record_key
+from tenure.runtime.errors import CoordinationError
 
 DESCRIPTION = """
 Run COMMAND only once across all machines, for example a database migration. Concurrent invocations

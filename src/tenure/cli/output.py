@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, TextIO
 if TYPE_CHECKING:
     from datetime import datetime
 
-from tenure.core.runtime.logs import BackgroundThread
+from tenure.runtime.logs import BackgroundThread
 
 LINES_MAX: Final = 1000
 

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Final
 
 from tenure._options import CLIENT, JSON, Option, Parser, count, open_coordinator, seconds
 from tenure.cli.output import emit, emit_json, printable
-from tenure.core.errors import CoordinationError
 from tenure.core.limits import ASIDE_MAX_S, MAX_LEADERS_MAX
 from tenure.core.plain import plain
-from tenure.core.runtime.steps import without_loop
+from tenure.runtime.errors import CoordinationError
+from tenure.runtime.steps import without_loop
 
 if TYPE_CHECKING:
     from tenure._coordinator import Coordinator
@@ -75,7 +75,7 @@ def declare(parser: Parser) -> None:
 
 def execute(args: argparse.Namespace) -> int:
     from tenure.core import arguments
-    from tenure.electors.status import request_step_down, withdraw_step_down
+    from tenure.electors.reports.status import request_step_down, withdraw_step_down
 
     arguments.name(args.name)
     with open_coordinator(args) as coordinator:

@@ -7,7 +7,7 @@ from typing import Final
 
 from tenure._options import CLIENT, Option, Parser, name_list, open_coordinator
 from tenure.cli.output import BackgroundWriter
-from tenure.core.runtime.address import Address
+from tenure.runtime.address import Address
 from tenure.web.application import app
 from tenure.web.server import serve
 

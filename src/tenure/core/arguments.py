@@ -10,7 +10,6 @@ from collections.abc import Iterable, Mapping
 from datetime import timedelta
 from typing import Any, Final, NamedTuple
 
-from tenure.core.errors import UsageError
 from tenure.core.limits import (
     ACQUIRE_ALL_MAX_NAMES,
     LEASE_MAX_MS,
@@ -25,6 +24,7 @@ from tenure.core.limits import (
     WAIT_MAX_S,
     WORKER_VERSION_MAX_BYTES,
 )
+from tenure.runtime.errors import UsageError
 
 Seconds = float | timedelta
 

@@ -15,18 +15,13 @@ from typing import Any, Final, NamedTuple, Protocol, TypeVar
 from tenure.core import arguments
 from tenure.core.arguments import AcquireSpec
 from tenure.core.candidates import Candidacy, CandidateInfo, Candidates, Strategy
-from tenure.core.errors import LossReason, UsageError, closed_error
 from tenure.core.facts import BackendFacts
 from tenure.core.held_leases import HeldLeases
 from tenure.core.index import Indexed, Position, QueueSize, Taken, Want
 from tenure.core.lease_state import LeaseState
 from tenure.core.limits import NODE_ID_MAX_BYTES
 from tenure.core.promises import Promises
-from tenure.core.runtime.call_loop import Call, CallLoop
-from tenure.core.runtime.io_thread import IoThread
-from tenure.core.runtime.shutdown import Shutdown
-from tenure.core.runtime.steps import without_loop
-from tenure.core.runtime.waiters import TaskWaiter, ThreadWaiter, Waiter
+from tenure.core.shutdown import Shutdown
 from tenure.core.values import (
     ClusterStatus,
     ExtendOutcome,
@@ -39,6 +34,11 @@ from tenure.core.values import (
     Record,
     WatchGap,
 )
+from tenure.runtime.call_loop import Call, CallLoop
+from tenure.runtime.errors import LossReason, UsageError, closed_error
+from tenure.runtime.io_thread import IoThread
+from tenure.runtime.steps import without_loop
+from tenure.runtime.waiters import TaskWaiter, ThreadWaiter, Waiter
 
 TIMEOUT_S: Final = 5.0
 CLOSE_LIMIT_S: Final = 5.0

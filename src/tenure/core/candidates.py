@@ -9,9 +9,9 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from tenure.core import arguments
-from tenure.core.errors import UsageError
 from tenure.core.limits import TOKEN_MAX
 from tenure.core.values import WORKER_VERSION
+from tenure.runtime.errors import UsageError
 
 
 @dataclass(frozen=True, slots=True)

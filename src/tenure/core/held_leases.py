@@ -11,10 +11,10 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from tenure.core.errors import LossReason
 from tenure.core.lease_state import WARN_AT, LeaseSession, LeaseState
-from tenure.core.runtime import logs
-from tenure.core.runtime.call_loop import CallLoop, LoopListener
+from tenure.runtime import logs
+from tenure.runtime.call_loop import CallLoop, LoopListener
+from tenure.runtime.errors import LossReason
 
 logger = logs.Logger(__name__)
 

@@ -12,11 +12,11 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Final, Literal, Protocol
 
-from tenure.core.errors import LossReason
 from tenure.core.limits import CLOCK_DRIFT
-from tenure.core.runtime.env import Timer
-from tenure.core.runtime.forks import this_process
-from tenure.core.runtime.threads import call_user_code
+from tenure.runtime.env import Timer
+from tenure.runtime.errors import LossReason
+from tenure.runtime.forks import this_process
+from tenure.runtime.threads import call_user_code
 
 Confidence = Literal["held", "uncertain", "lost"]
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from tenure.core.errors import closing_error
-from tenure.core.runtime.call_loop import CallLoop
-from tenure.core.runtime.env import Timer
-from tenure.core.runtime.waiters import Waiter
+from tenure.runtime.call_loop import CallLoop
+from tenure.runtime.env import Timer
+from tenure.runtime.errors import closing_error
+from tenure.runtime.waiters import Waiter
 
 
 class TimedPause:

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from tenure.core.candidates import CandidateInfo, Candidates, ElectionResult, Strategy
-from tenure.core.errors import UsageError
+from tenure.runtime.errors import UsageError
 
 
 class ClaimTurn(NamedTuple):

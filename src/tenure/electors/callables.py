@@ -14,7 +14,7 @@ from collections.abc import Callable
 from types import FunctionType, MethodType
 from typing import Any
 
-from tenure.core.errors import UsageError
+from tenure.runtime.errors import UsageError
 
 _RUNS_LATER_HINT = "its body would run later, without the lease"
 _LAZY_CODE_FLAGS = (

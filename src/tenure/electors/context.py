@@ -11,10 +11,10 @@ from contextlib import AbstractContextManager, nullcontext
 from contextvars import Context, ContextVar, copy_context
 from dataclasses import dataclass
 
+from tenure.core.api.lease import AsyncLease, Lease
 from tenure.core.arguments import Seconds
-from tenure.core.errors import LeaseLostError, NotLeaderError, UsageError
-from tenure.core.lease import AsyncLease, Lease
 from tenure.core.values import ExtendOutcome
+from tenure.runtime.errors import LeaseLostError, NotLeaderError, UsageError
 
 AnyLease = Lease | AsyncLease
 

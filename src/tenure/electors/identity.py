@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from tenure.core.errors import UsageError
-from tenure.core.runtime.env import default_node_id, entropy
+from tenure.runtime.env import default_node_id, entropy
+from tenure.runtime.errors import UsageError
 
 __all__ = ["composed", "host_and_pid", "random"]
 

@@ -13,13 +13,13 @@ from dataclasses import replace
 from datetime import datetime, timezone
 from typing import Any, Final
 
-from tenure.core.errors import LossReason
-from tenure.core.runtime import logs
-from tenure.core.runtime.env import entropy
 from tenure.electors.context import AnyLease
 from tenure.observe.delivery import queue_of
 from tenure.observe.listeners import ElectionEvent, ElectionListener
 from tenure.observe.recorder import History
+from tenure.runtime import logs
+from tenure.runtime.env import entropy
+from tenure.runtime.errors import LossReason
 
 log = logs.Logger(__name__)
 

@@ -8,9 +8,9 @@ from datetime import timedelta
 from typing import Any, Final, Literal
 
 from tenure.core import arguments
-from tenure.core.errors import UsageError
-from tenure.core.runtime import logs
 from tenure.core.values import WORKER_VERSION
+from tenure.runtime import logs
+from tenure.runtime.errors import UsageError
 
 log = logs.Logger(__name__)
 

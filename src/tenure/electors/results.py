@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar, Generic, TypeAlias, TypeVar
 
-from tenure.core.errors import CoordinationError, LossReason
+from tenure.runtime.errors import CoordinationError, LossReason
 
 T = TypeVar("T")
 

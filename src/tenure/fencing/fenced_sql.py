@@ -19,7 +19,7 @@ interpolate values. There are two approaches:
 ...     confirm(db.execute(statement, (30, 7, 1, 7)).rowcount, "stock", 7)
 Traceback (most recent call last):
 ...
-tenure.core.errors.FencedError: 'stock': the write with token 7 did not change any row; ...
+tenure.runtime.errors.FencedError: 'stock': the write with token 7 did not change any row; ...
 >>> db.close()
 """
 
@@ -28,8 +28,8 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from tenure.core.errors import FencedError, UsageError
 from tenure.core.limits import NAME_MAX_BYTES
+from tenure.runtime.errors import FencedError, UsageError
 
 __all__ = ["add_column", "assignment", "column_definition", "condition", "confirm", "fences_schema", "raise_fence"]
 

@@ -11,9 +11,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from tenure.core.errors import FencedError, UsageError
-from tenure.core.lease import AsyncLease, Lease
+from tenure.core.api.lease import AsyncLease, Lease
 from tenure.core.limits import TOKEN_MAX
+from tenure.runtime.errors import FencedError, UsageError
 
 RESOURCES_MAX: Final = 100_000
 TOKEN_HEADER: Final = "Tenure-Token"
@@ -57,7 +57,7 @@ class FencingGate:
     >>> gate.check("stock", 7)  # doctest: +ELLIPSIS
     Traceback (most recent call last):
     ...
-    tenure.core.errors.FencedError: 'stock' rejected token 7 because it has already seen token 9; ...
+    tenure.runtime.errors.FencedError: 'stock' rejected token 7 because it has already seen token 9; ...
     """
 
     def __init__(self, *, resources_max: int = RESOURCES_MAX) -> None:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from tenure.core.errors import UsageError, fenced_error
-from tenure.core.lease import AsyncLease, Lease
+from tenure.core.api.lease import AsyncLease, Lease
+from tenure.runtime.errors import UsageError, fenced_error
 
 _IN_TRANSACTION: Final = 2
 

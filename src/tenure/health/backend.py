@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final, Literal, NamedTuple, get_args
 
-from tenure.core.errors import CoordinationError
 from tenure.core.facts import BackendFacts, GroupFacts
 from tenure.core.limits import FULL_THRESHOLD
 from tenure.core.problems import Problem, problem
 from tenure.core.promises import Promises
 from tenure.core.values import moment
+from tenure.runtime.errors import CoordinationError
 
 BackendKind = Literal[
     "second_group", "unreachable", "no_quorum", "storage_nearly_full", "voter_missing", "too_few_voters", "incident",

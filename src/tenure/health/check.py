@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
-from tenure.core.coordinator import AnyCoordinator, run_steps
-from tenure.core.errors import CoordinationError, UsageError
+from tenure.core.api.coordinator import AnyCoordinator, run_steps
 from tenure.core.facts import BackendFacts
 from tenure.core.problems import Problem
 from tenure.health.backend import backend_problems, unreachable
+from tenure.runtime.errors import CoordinationError, UsageError
 
 OUTAGES: Final = ("unreachable", "no_quorum")
 """The kinds of problem during which elections and jobs cannot be checked."""

@@ -6,11 +6,11 @@ from collections.abc import Iterable
 from datetime import datetime
 from typing import Final
 
+from tenure.core.api.coordinator import AnyCoordinator, run_steps
 from tenure.core.backend import Backend, Steps
-from tenure.core.coordinator import AnyCoordinator, run_steps
 from tenure.core.problems import Problem, problem
-from tenure.electors import reports
-from tenure.electors.status import ElectionStatus, election_steps
+from tenure.electors.reports import records as reports
+from tenure.electors.reports.status import ElectionStatus, election_steps
 
 # A leader's function keeps failing once it has failed this many times in a row.
 FAILURES_IN_A_ROW: Final = 3

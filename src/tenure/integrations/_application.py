@@ -20,11 +20,9 @@ from tenure.core import arguments
 from tenure.core.arguments import Seconds
 from tenure.core.backend import Backend
 from tenure.core.candidates import Strategy
-from tenure.core.errors import UsageError
 from tenure.core.limits import RENEWED_LEASE_S
-from tenure.core.runtime.forks import PerProcess
-from tenure.electors.campaign import Preference
-from tenure.electors.leader import Leader, leader_work
+from tenure.electors.leadership.campaign import Preference
+from tenure.electors.leadership.leader import Leader, leader_work
 from tenure.electors.options import ElectionOptions
 from tenure.integrations._environment import Settings, connect_as_configured, embeds_node, join_as_configured
 from tenure.jobs.decorators import AsyncJob, IsLoop_co, Job, decorator, definition_of, is_async
@@ -38,6 +36,8 @@ from tenure.jobs.definition import (
     takes,
 )
 from tenure.jobs.signatures import typed_for_loops
+from tenure.runtime.errors import UsageError
+from tenure.runtime.forks import PerProcess
 
 F = TypeVar("F", bound=Callable[..., object])
 CoroutineF = TypeVar("CoroutineF", bound=Callable[..., Coroutine[Any, Any, object]])

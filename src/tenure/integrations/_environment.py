@@ -13,7 +13,7 @@ from typing import Any, Final, TypeAlias
 import tenure
 from tenure._coordinator import Coordinator
 from tenure._options import CLIENT, CONNECT, DISCOVER, NODE, Option, Parser, client_arguments, name_list, read_tls
-from tenure.core.errors import UsageError
+from tenure.runtime.errors import UsageError
 from tenure.stores import lookup
 
 # The keys are named after the command-line options, as in ``{"CONNECT": "redis://cache", "TIMEOUT": 2}``. A value of

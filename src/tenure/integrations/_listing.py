@@ -10,12 +10,8 @@ from datetime import datetime
 from typing import Final, Literal, NamedTuple
 
 from tenure._coordinator import Coordinator
-from tenure.core.errors import CoordinationError, VersionConflictError
-from tenure.core.lease import Lease
-from tenure.core.runtime import logs
-from tenure.core.runtime.steps import without_loop
-from tenure.core.runtime.threads import DaemonThread, call_user_code
-from tenure.jobs.records import (
+from tenure.core.api.lease import Lease
+from tenure.jobs.model.records import (
     SKIPS_KEPT,
     Control,
     Cursor,
@@ -26,8 +22,12 @@ from tenure.jobs.records import (
     describe,
     traceback_of,
 )
+from tenure.jobs.model.times import ms_of, run_id
 from tenure.jobs.storage import JobStorage
-from tenure.jobs.times import ms_of, run_id
+from tenure.runtime import logs
+from tenure.runtime.errors import CoordinationError, VersionConflictError
+from tenure.runtime.steps import without_loop
+from tenure.runtime.threads import DaemonThread, call_user_code
 
 log = logs.Logger(__name__)
 

@@ -9,9 +9,9 @@ from datetime import datetime
 from hashlib import sha256
 from typing import Any, Final
 
-from tenure.core.errors import CoordinationError
-from tenure.core.lease import Lease
-from tenure.core.records import Records
+from tenure.core.api.lease import Lease
+from tenure.core.api.records import Records
+from tenure.runtime.errors import CoordinationError
 
 # The timeout for reading or writing one record. It is short because APScheduler's job stores are locked meanwhile.
 TIMEOUT_S: Final = 1.0

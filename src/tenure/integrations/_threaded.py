@@ -12,14 +12,14 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from tenure._serve import serve
-from tenure.core.errors import UsageError
-from tenure.core.runtime.forks import PerProcess
-from tenure.core.runtime.main_thread import when_main_thread_ends
-from tenure.core.runtime.thread_pool import DaemonExecutor
-from tenure.core.runtime.threads import DaemonThread, call_user_code
 from tenure.integrations._application import Application
 from tenure.integrations._environment import check, excluded_names, run_command
 from tenure.integrations._workers import in_each_worker
+from tenure.runtime.errors import UsageError
+from tenure.runtime.forks import PerProcess
+from tenure.runtime.main_thread import when_main_thread_ends
+from tenure.runtime.thread_pool import DaemonExecutor
+from tenure.runtime.threads import DaemonThread, call_user_code
 
 # How long to wait for the event loop to exit after shutdown. Abandoned calls can keep it running forever.
 LOOP_EXIT_TIMEOUT_S: Final = 3.0

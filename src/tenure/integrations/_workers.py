@@ -9,7 +9,7 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
-from tenure.core.errors import UsageError
+from tenure.runtime.errors import UsageError
 
 
 def in_each_worker(start: Callable[[], object]) -> None:

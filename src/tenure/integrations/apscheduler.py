@@ -18,18 +18,18 @@ from typing import Any, Final, TypeAlias
 
 from tenure._coordinator import Coordinator
 from tenure.core import arguments
-from tenure.core.errors import CoordinationError, UsageError
-from tenure.core.lease import Lease
-from tenure.core.runtime import logs
-from tenure.core.runtime.extras import extra
-from tenure.core.runtime.thread_pool import DaemonExecutor
-from tenure.core.runtime.threads import DaemonThread
-from tenure.electors.latch import LeaderLatch
+from tenure.core.api.lease import Lease
+from tenure.electors.leadership.latch import LeaderLatch
 from tenure.electors.options import ElectionOptions, require_one_leader
 from tenure.integrations._environment import connect_as_configured
 from tenure.integrations._inside_django import django_settings
 from tenure.integrations._listing import SchedulerEntry, SchedulerListing
 from tenure.integrations._run_claims import TIMEOUT_S, DueClaim, RunClaims, copy_of
+from tenure.runtime import logs
+from tenure.runtime.errors import CoordinationError, UsageError
+from tenure.runtime.extras import extra
+from tenure.runtime.thread_pool import DaemonExecutor
+from tenure.runtime.threads import DaemonThread
 
 with extra("apscheduler"):
     from apscheduler import events

@@ -15,18 +15,18 @@ from hashlib import sha256
 from typing import Any, Final
 
 from tenure._coordinator import Coordinator
-from tenure.core.errors import CoordinationError, LeaseLostError
-from tenure.core.lease import Lease
+from tenure.core.api.lease import Lease
+from tenure.core.api.records import Records
 from tenure.core.limits import RENEWED_LEASE_S
-from tenure.core.records import Records
-from tenure.core.runtime import logs
-from tenure.core.runtime.extras import extra
-from tenure.core.runtime.threads import DaemonThread
-from tenure.electors.latch import LeaderLatch
+from tenure.electors.leadership.latch import LeaderLatch
 from tenure.electors.options import ElectionOptions
 from tenure.integrations._environment import checked, connect_as_configured
 from tenure.integrations._inside_django import django_settings
 from tenure.integrations._listing import SchedulerEntry, SchedulerListing
+from tenure.runtime import logs
+from tenure.runtime.errors import CoordinationError, LeaseLostError
+from tenure.runtime.extras import extra
+from tenure.runtime.threads import DaemonThread
 
 with extra("celery"):
     from celery import beat

@@ -7,10 +7,10 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any
 
-from tenure.core.errors import CoordinationError, UsageError
-from tenure.core.runtime.extras import extra
 from tenure.integrations._environment import Settings, checked
 from tenure.integrations._threaded import ThreadedApplication
+from tenure.runtime.errors import CoordinationError, UsageError
+from tenure.runtime.extras import extra
 
 with extra("flask"):
     import click

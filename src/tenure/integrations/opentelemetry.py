@@ -6,10 +6,10 @@ from collections.abc import Collection, Mapping
 from contextlib import AbstractContextManager
 from weakref import WeakKeyDictionary
 
-from tenure.core.runtime.extras import extra
 from tenure.observe.jobs import JobCall, JobCallResult, JobObserver
 from tenure.observe.listeners import ElectionEvent, ElectionListener
 from tenure.observe.metrics import COUNTERS, HISTOGRAMS, LabelPolicy, Metrics, Names
+from tenure.runtime.extras import extra
 
 with extra("opentelemetry"):
     from opentelemetry import metrics, trace

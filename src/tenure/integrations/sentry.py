@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
-from tenure.core.runtime.extras import extra
 from tenure.observe.jobs import FAILURE_FIELD, JobCall, JobCallResult, JobFailure, JobObserver, add_job_observer
+from tenure.runtime.extras import extra
 
 with extra("sentry"):
     import sentry_sdk

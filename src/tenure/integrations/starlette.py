@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 from tenure._coordinator import Coordinator
 from tenure.core import arguments
-from tenure.core.errors import CoordinationError, UsageError
-from tenure.core.lease import AsyncLease
-from tenure.core.runtime.extras import extra
+from tenure.core.api.lease import AsyncLease
 from tenure.integrations._application import Application
 from tenure.integrations._environment import Settings, checked
+from tenure.runtime.errors import CoordinationError, UsageError
+from tenure.runtime.extras import extra
 from tenure.stores import lookup
 
 with extra("starlette"):

@@ -1,12 +1,9 @@
 """Durable jobs that survive worker crashes, and functions that run on a schedule."""
 
 from tenure.core.problems import Problem
-from tenure.jobs.admin import AsyncJobs, Jobs
-from tenure.jobs.attempt.handles import AsyncRun, Run
-from tenure.jobs.decorators import AsyncJob, Job, job, scheduled
-from tenure.jobs.errors import NonRetryableError, NotDone
-from tenure.jobs.recovery import Incident
-from tenure.jobs.status import (
+from tenure.jobs.admin.api import AsyncJobs, Jobs
+from tenure.jobs.admin.recovery import Incident
+from tenure.jobs.admin.status import (
     Doubt,
     ItemCounts,
     JobState,
@@ -17,6 +14,9 @@ from tenure.jobs.status import (
     SkippedTimes,
     StepState,
 )
+from tenure.jobs.attempt.handles import AsyncRun, Run
+from tenure.jobs.decorators import AsyncJob, Job, job, scheduled
+from tenure.jobs.model.errors import NonRetryableError, NotDone
 
 __all__ = [
     "AsyncJob",

@@ -9,23 +9,25 @@ from collections.abc import Sequence
 from copy import deepcopy
 from typing import Final
 
-from tenure.core.errors import CoordinationError
 from tenure.electors.context import AnyLease
-from tenure.jobs import capacity, direct, status, sweep
+from tenure.jobs import sweep
+from tenure.jobs.admin import status
+from tenure.jobs.admin.status import RunState
 from tenure.jobs.attempt.claim import Worker
 from tenure.jobs.attempt.runners import Runner
 from tenure.jobs.closing import ActiveJob
-from tenure.jobs.codec import encode
 from tenure.jobs.definition import Definition
-from tenure.jobs.executor import holding
-from tenure.jobs.items import run_items
-from tenure.jobs.records import StoredRun
-from tenure.jobs.status import RunState
-from tenure.jobs.storage import key_of, keys, run_lease_name
+from tenure.jobs.execution import direct
+from tenure.jobs.execution.executor import holding
+from tenure.jobs.execution.items import run_items
+from tenure.jobs.execution.turns import attempt
+from tenure.jobs.model.codec import encode
+from tenure.jobs.model.records import StoredRun
+from tenure.jobs.model.values import RunId
+from tenure.jobs.storage import capacity, key_of, keys, run_lease_name
 from tenure.jobs.submission import Submitter, add_run
-from tenure.jobs.turns import attempt
-from tenure.jobs.values import RunId
 from tenure.observe.jobs import current_call
+from tenure.runtime.errors import CoordinationError
 
 # ``job.run`` receives no notifications, so it checks for a pause at this interval.
 CONTROLS_MAX_AGE_S: Final = 0.5

@@ -13,16 +13,16 @@ from typing import TYPE_CHECKING, Final
 from weakref import WeakSet
 
 from tenure.core.backend import CLOSE_JOBS_S, Backend
-from tenure.core.errors import closed_error
-from tenure.core.runtime import logs
-from tenure.core.runtime.env import boot_clock
-from tenure.core.runtime.forks import PerProcess
-from tenure.core.runtime.main_thread import when_main_thread_ends
-from tenure.core.runtime.steps import without_loop
 from tenure.electors import context
 from tenure.jobs.definition import Definition
 from tenure.jobs.storage import is_run_lease_of
 from tenure.observe.jobs import current_call
+from tenure.runtime import logs
+from tenure.runtime.env import boot_clock
+from tenure.runtime.errors import closed_error
+from tenure.runtime.forks import PerProcess
+from tenure.runtime.main_thread import when_main_thread_ends
+from tenure.runtime.steps import without_loop
 
 if TYPE_CHECKING:
     from tenure.jobs.worker.served import ServedJob

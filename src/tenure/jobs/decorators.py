@@ -11,26 +11,26 @@ from dataclasses import replace
 from datetime import datetime
 from typing import Any, Generic, Literal, NoReturn, Protocol, TypeVar, cast, overload
 
+from tenure.core.api.coordinator import AnyCoordinator, AsyncBaseCoordinator, BaseCoordinator
 from tenure.core.arguments import Seconds
-from tenure.core.coordinator import AnyCoordinator, AsyncBaseCoordinator, BaseCoordinator
-from tenure.core.errors import UsageError
-from tenure.core.runtime.forks import this_process
-from tenure.core.runtime.io_thread import on_io_thread, threads_stopped
-from tenure.core.runtime.steps import without_loop
-from tenure.core.runtime.waiters import ALIVE_CHECK_S
 from tenure.electors import context
+from tenure.jobs.admin.status import RunState
 from tenure.jobs.attempt.runners import Runner, Tasks, Threads
 from tenure.jobs.children import reset_sigterm_in_children
 from tenure.jobs.client import Client
 from tenure.jobs.closing import UNREGISTER_WAIT_S, ActiveJob, close_jobs_at_exit, is_called_from
 from tenure.jobs.definition import Definition, JobSettings, LoopSettings, ScheduleSettings, check_parameters, takes
+from tenure.jobs.model.values import RunId
 from tenure.jobs.signatures import F_co, typed_for_loops, typed_run, typed_submit
-from tenure.jobs.status import RunState
 from tenure.jobs.storage import JobStorage
 from tenure.jobs.submission import refuse_keywords
-from tenure.jobs.values import RunId
 from tenure.jobs.worker.dispatcher import serve
 from tenure.jobs.worker.served import ServedJob
+from tenure.runtime.errors import UsageError
+from tenure.runtime.forks import this_process
+from tenure.runtime.io_thread import on_io_thread, threads_stopped
+from tenure.runtime.steps import without_loop
+from tenure.runtime.waiters import ALIVE_CHECK_S
 
 J = TypeVar("J", bound="_JobBase")
 F = TypeVar("F", bound=Callable[..., object])

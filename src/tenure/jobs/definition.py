@@ -13,17 +13,17 @@ from datetime import timedelta, timezone, tzinfo
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 
 from tenure.core import arguments
+from tenure.core.api.coordinator import AnyCoordinator
 from tenure.core.arguments import Seconds
-from tenure.core.coordinator import AnyCoordinator
-from tenure.core.errors import UsageError
 from tenure.core.limits import RENEWED_LEASE_S
-from tenure.core.runtime.forks import exit_forked_child
 from tenure.electors.callables import check_returned
-from tenure.jobs.records import LATE_AFTER_S, OncePer, Origin, Registration, StoredRun
-from tenure.jobs.states import RetryPolicy
+from tenure.jobs.model.records import LATE_AFTER_S, OncePer, Origin, Registration, StoredRun
+from tenure.jobs.model.states import RetryPolicy
+from tenure.jobs.model.times import CatchUp, Plan, zone_of
 from tenure.jobs.storage import JobStorage, job_name
 from tenure.jobs.storage.queues import RunKind, due_queues
-from tenure.jobs.times import CatchUp, Plan, zone_of
+from tenure.runtime.errors import UsageError
+from tenure.runtime.forks import exit_forked_child
 
 P = ParamSpec("P")
 First = TypeVar("First")

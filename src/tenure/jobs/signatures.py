@@ -35,7 +35,7 @@ else:
     from typing_extensions import TypeVarTuple, Unpack
 
     from tenure.core.arguments import Seconds
-    from tenure.jobs.values import RunId
+    from tenure.jobs.model.values import RunId
 
     F_co = typing_extensions.TypeVar("F_co", bound=Callable[..., object], default=Callable[..., object], covariant=True)
     Function_co = TypeVar("Function_co", covariant=True)

@@ -11,16 +11,16 @@ from typing import Any, Final
 from weakref import WeakSet
 
 from tenure.core.arguments import Seconds, shown
-from tenure.core.errors import CoordinationError, Indeterminate, UsageError
-from tenure.core.runtime.waiters import Awaited
-from tenure.jobs import capacity, states
-from tenure.jobs.codec import NewerFormat, encode
 from tenure.jobs.definition import YEARS_MS, Definition, check_arguments, seconds, signature_of
-from tenure.jobs.records import Origin, Registration, StoredRun
-from tenure.jobs.storage import ID_MAX_CHARACTERS, JobStorage, key_of
+from tenure.jobs.model import states
+from tenure.jobs.model.codec import NewerFormat, encode
+from tenure.jobs.model.records import Origin, Registration, StoredRun
+from tenure.jobs.model.values import RunId, id_text, pack
+from tenure.jobs.storage import ID_MAX_CHARACTERS, JobStorage, capacity, key_of
 from tenure.jobs.transactions import outbox
-from tenure.jobs.values import RunId, id_text, pack
 from tenure.observe.jobs import submitter_traceparent
+from tenure.runtime.errors import CoordinationError, Indeterminate, UsageError
+from tenure.runtime.waiters import Awaited
 
 ARGUMENTS_MAX_BYTES: Final = 16_384
 # ``submit_many`` keeps this many writes in flight, so that the backend can send them in batches.

@@ -11,14 +11,13 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import Final
 
-from tenure.core.errors import VersionConflictError
 from tenure.core.index import TAKE_MAX, Indexed
-from tenure.jobs import capacity
-from tenure.jobs.codec import Unreadable, decode
 from tenure.jobs.definition import Definition
-from tenure.jobs.records import HISTORY_LENGTH, Control, Cursor, JobHistory, Resolution, StoredRun, Summary, Swept
-from tenure.jobs.storage import JobStorage, keys, queues, readable_runs
-from tenure.jobs.times import ms_of
+from tenure.jobs.model.codec import Unreadable, decode
+from tenure.jobs.model.records import HISTORY_LENGTH, Control, Cursor, JobHistory, Resolution, StoredRun, Summary, Swept
+from tenure.jobs.model.times import ms_of
+from tenure.jobs.storage import JobStorage, capacity, keys, queues, readable_runs
+from tenure.runtime.errors import VersionConflictError
 
 SWEEPS_PER_RETENTION: Final = 24
 SWEEP_MIN_S: Final = 1.0

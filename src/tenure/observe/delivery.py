@@ -13,11 +13,11 @@ import weakref
 from collections.abc import Callable
 from typing import Any, Final, Generic, TypeVar
 
-from tenure.core.runtime import logs
-from tenure.core.runtime.env import boot_clock
-from tenure.core.runtime.forks import PerProcess
-from tenure.core.runtime.io_thread import threads_stopped
-from tenure.core.runtime.threads import DaemonThread, call_user_code
+from tenure.runtime import logs
+from tenure.runtime.env import boot_clock
+from tenure.runtime.forks import PerProcess
+from tenure.runtime.io_thread import threads_stopped
+from tenure.runtime.threads import DaemonThread, call_user_code
 
 log = logs.Logger(__name__)
 

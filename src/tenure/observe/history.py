@@ -14,8 +14,8 @@ from datetime import datetime, timedelta, timezone
 from typing import Final
 
 from tenure.core import arguments
-from tenure.core.errors import UsageError
 from tenure.observe.recorder import History, HistorySink, RunRecord
+from tenure.runtime.errors import UsageError
 
 __all__ = [
     "History",

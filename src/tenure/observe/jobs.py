@@ -17,10 +17,10 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Final, Literal
 
-from tenure.core.errors import UsageError
-from tenure.core.runtime import logs
-from tenure.core.runtime.forks import PerProcess
-from tenure.core.runtime.threads import call_user_code
+from tenure.runtime import logs
+from tenure.runtime.errors import UsageError
+from tenure.runtime.forks import PerProcess
+from tenure.runtime.threads import call_user_code
 
 __all__ = [
     "JobCall",

@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from tenure.core import arguments
-from tenure.core.errors import UsageError
 from tenure.observe.delivery import flush_all
+from tenure.runtime.errors import UsageError
 
 __all__ = ["ElectionEvent", "ElectionListener", "flush"]
 

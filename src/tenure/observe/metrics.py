@@ -10,10 +10,10 @@ from dataclasses import dataclass
 from hashlib import blake2b
 from typing import Any, Final, Literal, get_args
 
-from tenure.core.errors import LossReason, UsageError
-from tenure.core.runtime.extras import extra
 from tenure.observe.jobs import JobCallResult, JobFailure, JobObserver
 from tenure.observe.listeners import ElectionEvent, ElectionListener
+from tenure.runtime.errors import LossReason, UsageError
+from tenure.runtime.extras import extra
 
 __all__ = ["COUNTERS", "HISTOGRAMS", "MemoryMetrics", "Metrics", "Observed", "PrometheusMetrics"]
 

@@ -11,10 +11,10 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, Literal, Protocol, TypeVar, cast, runtime_checkable
 
 from tenure.core import arguments
-from tenure.core.errors import UsageError
-from tenure.core.runtime import logs
 from tenure.observe.delivery import DeliveryQueue, queue_of
 from tenure.observe.listeners import ElectionEvent, ElectionListener
+from tenure.runtime import logs
+from tenure.runtime.errors import UsageError
 
 log = logs.Logger(__name__)
 

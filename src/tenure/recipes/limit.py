@@ -11,17 +11,17 @@ from dataclasses import replace
 from typing import Any, Final, Generic, TypeVar, cast
 
 from tenure.core import arguments
+from tenure.core.api.coordinator import AnyCoordinator
+from tenure.core.api.lease import AsyncLease, Lease
 from tenure.core.arguments import Seconds
-from tenure.core.coordinator import AnyCoordinator
-from tenure.core.errors import UsageError
-from tenure.core.lease import AsyncLease, Lease
 from tenure.core.limits import LEASE_MAX_MS, RENEWED_LEASE_S
-from tenure.electors.blocking import LeaderGroupElector, Leading
 from tenure.electors.callables import check_async, check_sync
 from tenure.electors.context import limit_wait
 from tenure.electors.options import ElectionOptions
-from tenure.electors.tasks import AsyncLeaderGroupElector, AsyncLeading
+from tenure.electors.runs.blocking import LeaderGroupElector, Leading
+from tenure.electors.runs.tasks import AsyncLeaderGroupElector, AsyncLeading
 from tenure.observe.jobs import current_call
+from tenure.runtime.errors import UsageError
 
 B = TypeVar("B")
 F = TypeVar("F", bound=Callable[..., Any])

@@ -9,18 +9,18 @@ from dataclasses import dataclass, replace
 from typing import Any, ClassVar, Final, TypeAlias
 
 from tenure.core import arguments
-from tenure.core.coordinator import AnyCoordinator
-from tenure.core.errors import CoordinationError, LeaseLostError, UsageError
+from tenure.core.api.coordinator import AnyCoordinator
 from tenure.core.limits import NAME_MAX_BYTES
-from tenure.core.runtime.steps import without_loop
 from tenure.core.values import Record
 from tenure.electors import results
-from tenure.electors.blocking import LeaderElector
 from tenure.electors.callables import check_async, check_returned, check_sync
 from tenure.electors.context import assert_leader
 from tenure.electors.options import ElectionOptions, require_one_leader
 from tenure.electors.results import Skipped
-from tenure.electors.tasks import AsyncLeaderElector
+from tenure.electors.runs.blocking import LeaderElector
+from tenure.electors.runs.tasks import AsyncLeaderElector
+from tenure.runtime.errors import CoordinationError, LeaseLostError, UsageError
+from tenure.runtime.steps import without_loop
 
 _PREFIX: Final = "once/"
 RECORD_TIMEOUT_S = 5.0

@@ -13,22 +13,22 @@ from hashlib import blake2b
 from typing import Any, Final, Generic, Protocol, TypeVar
 
 from tenure.core import arguments
-from tenure.core.coordinator import AnyCoordinator
-from tenure.core.errors import UsageError
-from tenure.core.lease import mark_if_interrupted
+from tenure.core.api.coordinator import AnyCoordinator
+from tenure.core.api.lease import mark_if_interrupted
 from tenure.core.limits import MAX_LEADERS_MAX, RENEWED_LEASE_S
-from tenure.core.runtime import logs
-from tenure.core.runtime.forks import exit_forked_child, this_process
-from tenure.core.runtime.io_thread import threads_stopped
-from tenure.core.runtime.steps import settled, without_loop
-from tenure.core.runtime.threads import DaemonThread, call_user_code
 from tenure.core.values import Record
 from tenure.electors import context
-from tenure.electors.aio_latch import AsyncLeaderLatch
 from tenure.electors.callables import check_async, check_sync
-from tenure.electors.latch import LeaderLatch
+from tenure.electors.leadership.aio_latch import AsyncLeaderLatch
+from tenure.electors.leadership.latch import LeaderLatch
 from tenure.electors.options import ElectionOptions, require_one_leader
-from tenure.electors.presence import UNPUBLISHED, Participation
+from tenure.electors.reports.presence import UNPUBLISHED, Participation
+from tenure.runtime import logs
+from tenure.runtime.errors import UsageError
+from tenure.runtime.forks import exit_forked_child, this_process
+from tenure.runtime.io_thread import threads_stopped
+from tenure.runtime.steps import settled, without_loop
+from tenure.runtime.threads import DaemonThread, call_user_code
 
 log = logs.Logger(__name__)
 

@@ -18,9 +18,6 @@ from tenure.core.held_leases import HeldLeases
 from tenure.core.index import Indexed, Position, QueueSize, Taken, Want
 from tenure.core.lease_state import LeaseState
 from tenure.core.promises import Promises
-from tenure.core.runtime.call_loop import Call
-from tenure.core.runtime.env import LoopEnv, default_node_id
-from tenure.core.runtime.io_thread import IoThread
 from tenure.core.values import (
     ExtendOutcome,
     LeaderGroupState,
@@ -29,6 +26,9 @@ from tenure.core.values import (
     Outcome,
     Record,
 )
+from tenure.runtime.call_loop import Call
+from tenure.runtime.env import LoopEnv, default_node_id
+from tenure.runtime.io_thread import IoThread
 from tenure.stores.election import StoreElection, StoreRegistrations
 from tenure.stores.holding import DefaultTimeout, Holding
 from tenure.stores.lookup import Target

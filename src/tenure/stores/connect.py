@@ -7,11 +7,11 @@ import functools
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-from tenure.core.errors import Indeterminate
 from tenure.core.promises import Promises
-from tenure.core.runtime import logs
-from tenure.core.runtime.env import check_threads
-from tenure.core.runtime.processes import can_monitor, own_mark
+from tenure.runtime import logs
+from tenure.runtime.env import check_threads
+from tenure.runtime.errors import Indeterminate
+from tenure.runtime.processes import can_monitor, own_mark
 from tenure.stores.backend import StoreBackend
 from tenure.stores.lookup import Target
 from tenure.stores.rules.bodies import RootBody

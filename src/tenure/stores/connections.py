@@ -8,7 +8,7 @@ import threading
 from collections.abc import Callable, Iterator
 from typing import Final, Generic, TypeVar
 
-from tenure.core.errors import CoordinationError, Unavailable
+from tenure.runtime.errors import CoordinationError, Unavailable
 
 # The error messages with which PostgreSQL, PgBouncer, Redis and MySQL refuse a new connection. They do not count as an
 # outage, because the server still serves its existing clients.

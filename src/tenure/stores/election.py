@@ -11,8 +11,8 @@ from tenure.core.backend import Grants, Steps
 from tenure.core.candidates import Candidacy, Candidates, Strategy
 from tenure.core.lease_state import RENEW_AT
 from tenure.core.ranking import free_slots, turn_of
-from tenure.core.runtime.call_loop import LoopListener
-from tenure.core.runtime.env import Timer
+from tenure.runtime.call_loop import LoopListener
+from tenure.runtime.env import Timer
 from tenure.stores.holding import NOTIFIED_POLL_S, POLL_MAX_S, Holding
 from tenure.stores.rules import candidates
 from tenure.stores.rules.candidates import Description

@@ -8,14 +8,14 @@ from typing import Any, Final
 
 from tenure.core.arguments import AcquireSpec
 from tenure.core.backend import Grants, Write
-from tenure.core.errors import LossReason, UsageError, lost_error
 from tenure.core.held_leases import HeldLeases
 from tenure.core.index import Position
 from tenure.core.lease_state import RENEW_AT, LeaseState, counted_from
 from tenure.core.limits import CLOCK_DRIFT
-from tenure.core.runtime import logs
-from tenure.core.runtime.waiters import reap_closed_loops
 from tenure.core.values import Extended, ExtendOutcome, NotHeld, Outcome, Unknown
+from tenure.runtime import logs
+from tenure.runtime.errors import LossReason, UsageError, lost_error
+from tenure.runtime.waiters import reap_closed_loops
 from tenure.stores.rules.bodies import NameBody, decode
 from tenure.stores.rules.documents import ROOT, Draft, refused
 from tenure.stores.rules.grants import Acquisition, GrantRules, Refusal

@@ -9,7 +9,7 @@ from typing import Any, Final
 from urllib.parse import parse_qsl, quote, unquote, unquote_plus
 
 from tenure.core import arguments
-from tenure.core.errors import UsageError
+from tenure.runtime.errors import UsageError
 from tenure.stores.store import MAX_CONNECTIONS, Store
 
 ENTRY_POINTS: Final = "tenure.stores"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from tenure.core.runtime import logs
+from tenure.runtime import logs
 from tenure.stores.holding import Holding
 from tenure.stores.rules.requests import Refresh, Rule
 from tenure.stores.tasks import Task

@@ -12,7 +12,11 @@ import threading
 from collections.abc import Callable
 from typing import Any, Final, Protocol, cast
 
-from tenure.core.errors import (
+from tenure.core.promises import Promises
+from tenure.runtime import logs
+from tenure.runtime.call_loop import CallLoop
+from tenure.runtime.env import Timers
+from tenure.runtime.errors import (
     AuthenticationError,
     CoordinationError,
     Indeterminate,
@@ -20,12 +24,8 @@ from tenure.core.errors import (
     Unavailable,
     UsageError,
 )
-from tenure.core.promises import Promises
-from tenure.core.runtime import logs
-from tenure.core.runtime.call_loop import CallLoop
-from tenure.core.runtime.env import Timers
-from tenure.core.runtime.thread_pool import ThreadPool
-from tenure.core.runtime.threads import DaemonThread
+from tenure.runtime.thread_pool import ThreadPool
+from tenure.runtime.threads import DaemonThread
 from tenure.stores.lookup import Target
 from tenure.stores.rules.documents import WAKE_ALL, refused
 from tenure.stores.rules.requests import (

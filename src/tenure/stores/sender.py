@@ -13,8 +13,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
-from tenure.core.runtime.call_loop import CallLoop
-from tenure.core.runtime.env import Timer
+from tenure.runtime.call_loop import CallLoop
+from tenure.runtime.env import Timer
 from tenure.stores.rules.requests import StoreRequest
 from tenure.stores.store import BATCH_MAX_REQUESTS, Read, Swap
 

@@ -15,10 +15,10 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Final, Literal, NamedTuple
 
 from tenure.core.backend import Outbox
-from tenure.core.errors import Unavailable, UsageError
 from tenure.core.index import INDEXED_PREFIX, Position, QueueSize, Want
 from tenure.core.promises import Promises
-from tenure.core.runtime.env import boot_clock
+from tenure.runtime.env import boot_clock
+from tenure.runtime.errors import Unavailable, UsageError
 from tenure.stores.index import ScannedIndex
 
 DOCUMENT_MAX_BYTES: Final = 200 * 1024

@@ -7,10 +7,10 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any, Final, Generic, TypeVar
 
-from tenure.core.errors import CoordinationError, Indeterminate, Unavailable, closing_error
-from tenure.core.runtime import logs
-from tenure.core.runtime.env import Timer
-from tenure.core.runtime.waiters import Awaited, TaskWaiter
+from tenure.runtime import logs
+from tenure.runtime.env import Timer
+from tenure.runtime.errors import CoordinationError, Indeterminate, Unavailable, closing_error
+from tenure.runtime.waiters import Awaited, TaskWaiter
 from tenure.stores.rules.contention import PRIORITY
 from tenure.stores.rules.requests import (
     Admit,

@@ -8,9 +8,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from tenure.core.arguments import read_metadata
-from tenure.core.errors import ProtocolError
 from tenure.core.index import Indexed, Taken, Want
-from tenure.core.runtime import logs
 from tenure.core.values import (
     LeaderGroupState,
     LeaderInfo,
@@ -21,6 +19,8 @@ from tenure.core.values import (
     WatchGap,
     moment,
 )
+from tenure.runtime import logs
+from tenure.runtime.errors import ProtocolError
 from tenure.stores.rules.bodies import B, NameBody, RecordBody, decode
 from tenure.stores.rules.documents import ROOT
 from tenure.stores.rules.leases import LeaseRules

@@ -11,11 +11,11 @@ import hashlib
 from collections.abc import Callable
 from typing import Final
 
-from tenure.core.errors import ProtocolError
-from tenure.core.runtime import logs
-from tenure.core.runtime.call_loop import LoopListener
-from tenure.core.runtime.processes import ProcessMonitor
-from tenure.core.runtime.thread_pool import ThreadPool
+from tenure.runtime import logs
+from tenure.runtime.call_loop import LoopListener
+from tenure.runtime.errors import ProtocolError
+from tenure.runtime.processes import ProcessMonitor
+from tenure.runtime.thread_pool import ThreadPool
 from tenure.stores.holding import Holding
 from tenure.stores.rules.leases import LeaseRules
 from tenure.stores.rules.names import NAMES

@@ -10,22 +10,22 @@ from math import inf
 from typing import Any, Final
 
 from tenure.core import arguments, candidates
-from tenure.core.candidate_api import CLAIM_TIMEOUT_S, TTL_S
+from tenure.core.api.candidate_api import CLAIM_TIMEOUT_S, TTL_S
+from tenure.core.api.coordinator import AnyCoordinator
+from tenure.core.api.lease import AsyncLease, Lease
 from tenure.core.candidates import Candidacy, CandidateInfo, ElectionResult, Strategy
-from tenure.core.coordinator import AnyCoordinator
-from tenure.core.errors import UsageError
-from tenure.core.lease import AsyncLease, Lease
 from tenure.core.limits import LEASE_MAX_MS
-from tenure.core.runtime.env import boot_clock
-from tenure.core.runtime.forks import PerProcess
-from tenure.electors.base import ElectorBase
-from tenure.electors.blocking import LeaderElector
-from tenure.electors.campaign import Preference
+from tenure.electors.leadership.campaign import Preference
 from tenure.electors.options import ElectionOptions
-from tenure.electors.presence import ElectorUses
-from tenure.electors.run import ElectorRun
-from tenure.electors.tasks import AsyncLeaderElector
+from tenure.electors.reports.presence import ElectorUses
+from tenure.electors.runs.base import ElectorBase
+from tenure.electors.runs.blocking import LeaderElector
+from tenure.electors.runs.run import ElectorRun
+from tenure.electors.runs.tasks import AsyncLeaderElector
 from tenure.observe.listeners import ElectionListener
+from tenure.runtime.env import boot_clock
+from tenure.runtime.errors import UsageError
+from tenure.runtime.forks import PerProcess
 from tenure.strategic.strategies import FifoStrategy
 
 NAMES_KEPT: Final = 128

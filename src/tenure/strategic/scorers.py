@@ -13,7 +13,7 @@ from typing import TypeAlias
 
 from tenure.core import arguments
 from tenure.core.candidates import CandidateInfo
-from tenure.core.errors import UsageError
+from tenure.runtime.errors import UsageError
 
 # A scorer takes a candidate and the current time in seconds on the backend's internal clock.
 Scorer: TypeAlias = Callable[[CandidateInfo, float], float]

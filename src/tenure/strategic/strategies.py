@@ -16,7 +16,7 @@ from typing import ClassVar, Final
 from tenure.core.candidates import CandidateInfo, Candidates
 from tenure.core.candidates import ElectionResult as ElectionResult
 from tenure.core.candidates import Strategy as Strategy
-from tenure.core.errors import UsageError
+from tenure.runtime.errors import UsageError
 from tenure.strategic.scorers import Scorer, is_scorer
 
 _HASH_BYTES: Final = 8

@@ -15,9 +15,9 @@ from tenure.cluster.local import LocalConnector, LocalNode
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Connection, Env, Hello, Welcome
 from tenure.core import arguments
-from tenure.core.errors import LossReason, UsageError
-from tenure.core.runtime.io_thread import IoThread
-from tenure.core.runtime.shutdown import Shutdown
+from tenure.core.shutdown import Shutdown
+from tenure.runtime.errors import LossReason, UsageError
+from tenure.runtime.io_thread import IoThread
 from tenure.testing._manual_clock import ManualClock, ManualEnv
 
 # The number of event loop iterations that is enough for a request to reach the in-memory node and be answered.

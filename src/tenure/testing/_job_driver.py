@@ -11,18 +11,18 @@ from datetime import datetime, timezone
 from typing import Any, Final, Literal, TypeVar
 
 from tenure.core.arguments import Seconds, flag
-from tenure.core.errors import UsageError
 from tenure.core.limits import WAIT_MAX_S
-from tenure.core.runtime.steps import without_loop
+from tenure.jobs.admin.status import RunState
 from tenure.jobs.client import Client
 from tenure.jobs.decorators import AsyncJob, Job, definition_of
 from tenure.jobs.definition import Definition, seconds
-from tenure.jobs.errors import NotDone
-from tenure.jobs.status import RunState
+from tenure.jobs.model.errors import NotDone
+from tenure.jobs.model.values import RunId
 from tenure.jobs.storage import JobStorage
 from tenure.jobs.transactions.outbox import submit_deferred_in_test
-from tenure.jobs.values import RunId
 from tenure.jobs.worker.inline import InlineWorker
+from tenure.runtime.errors import UsageError
+from tenure.runtime.steps import without_loop
 from tenure.testing._fake_coordinator import FakeCoordinator
 
 T = TypeVar("T")

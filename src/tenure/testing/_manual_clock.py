@@ -14,10 +14,10 @@ from weakref import WeakSet
 
 from tenure.cluster.platform.env import RealEnv
 from tenure.core import arguments
-from tenure.core.errors import UsageError
 from tenure.core.limits import WAIT_MAX_S
-from tenure.core.runtime.env import Timer, boot_clock
-from tenure.core.runtime.io_thread import IoThread
+from tenure.runtime.env import Timer, boot_clock
+from tenure.runtime.errors import UsageError
+from tenure.runtime.io_thread import IoThread
 
 START_S: Final = 1000.0
 # If the loop is still busy after this many iterations without time passing, stop waiting for it to become idle.

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from tenure.cli.child_process import free_ports
-from tenure.core.errors import UsageError
+from tenure.runtime.errors import UsageError
 from tenure.testing._eventually import eventually
 from tenure.testing._node_process import NodeProcess
 

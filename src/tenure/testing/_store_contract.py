@@ -12,9 +12,9 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 
-from tenure.core.errors import Unavailable
 from tenure.core.index import INDEXED_PREFIX, NUMBER_MAX, RESERVATION_S, Position, QueueSize, Want
-from tenure.core.runtime.threads import DaemonThread
+from tenure.runtime.errors import Unavailable
+from tenure.runtime.threads import DaemonThread
 from tenure.stores import lookup
 from tenure.stores.rules.bodies import RecordBody, StoredPosition, encode
 from tenure.stores.store import (

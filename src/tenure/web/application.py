@@ -14,18 +14,18 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypeVar
 
 from tenure._coordinator import AsyncCoordinator, Coordinator
 from tenure.core import arguments
-from tenure.core.errors import CoordinationError, Indeterminate, Unavailable, UsageError
 from tenure.core.plain import plain
-from tenure.core.runtime import logs
-from tenure.core.runtime.extras import extra
-from tenure.electors.status import forget_election, request_step_down
+from tenure.electors.reports.status import forget_election, request_step_down
 from tenure.health.metrics import problem_gauges
-from tenure.jobs import search
-from tenure.jobs.codec import Unreadable
-from tenure.jobs.listing import open_runs, read_record
-from tenure.jobs.records import error_text
-from tenure.jobs.status import count_items
+from tenure.jobs.admin import search
+from tenure.jobs.admin.status import count_items
+from tenure.jobs.model.codec import Unreadable
+from tenure.jobs.model.records import error_text
 from tenure.jobs.storage import keys, name_slot
+from tenure.jobs.storage.listing import open_runs, read_record
+from tenure.runtime import logs
+from tenure.runtime.errors import CoordinationError, Indeterminate, Unavailable, UsageError
+from tenure.runtime.extras import extra
 from tenure.web import commands, confidential, elections, incident
 from tenure.web.holders import backend_gauges
 from tenure.web.jobs import from_record, with_values

@@ -6,12 +6,12 @@ from collections.abc import Awaitable
 from typing import Any, Final
 
 from tenure._coordinator import AsyncCoordinator
-from tenure.core.errors import UsageError
-from tenure.jobs import bulk
-from tenure.jobs.admin import AsyncJobs
-from tenure.jobs.records import error_text
+from tenure.jobs.admin import bulk
+from tenure.jobs.admin.api import AsyncJobs
+from tenure.jobs.model.records import error_text
+from tenure.jobs.model.times import at
 from tenure.jobs.storage import JobStorage
-from tenure.jobs.times import at
+from tenure.runtime.errors import UsageError
 
 BATCH_MAX: Final = 100
 _FOR_RUNS: Final = ("retry", "cancel", "resolve", "supply")

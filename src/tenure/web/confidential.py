@@ -10,7 +10,7 @@ import json
 from contextvars import ContextVar
 from typing import Final
 
-from tenure.jobs.values import value_text
+from tenure.jobs.model.values import value_text
 
 for_admin: Final = ContextVar("tenure.for_admin", default=False)
 """Whether the request that is being handled comes from an admin."""

@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 from tenure.core.plain import plain
 from tenure.core.problems import Problem
 from tenure.core.values import LeaseInfo
-from tenure.electors.status import ElectionStatus
+from tenure.electors.reports.status import ElectionStatus
 from tenure.jobs.storage import is_job_lease
 from tenure.web.responses import problem_row
 

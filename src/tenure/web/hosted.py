@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from tenure._coordinator import Coordinator
-from tenure.core.errors import UsageError
+from tenure.runtime.errors import UsageError
 from tenure.web.application import HOST_SESSION, DashboardUser, HostSession, hosted_app
 
 

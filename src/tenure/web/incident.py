@@ -6,8 +6,8 @@ from datetime import datetime
 from typing import Any
 
 from tenure._coordinator import AsyncCoordinator
-from tenure.core.errors import UsageError
-from tenure.jobs.recovery import EFFECTS, STOP_ORIGINAL, held_work, summary
+from tenure.jobs.admin.recovery import EFFECTS, STOP_ORIGINAL, held_work, summary
+from tenure.runtime.errors import UsageError
 
 
 async def describe(coordinator: AsyncCoordinator) -> dict[str, Any]:

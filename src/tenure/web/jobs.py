@@ -1,6 +1,6 @@
 """View models of jobs and runs for the dashboard and the metrics.
 
-This module does no I/O. Problems are detected in ``tenure.jobs.health``. Times are Unix timestamps.
+This module does no I/O. Problems are detected in ``tenure.jobs.admin.health``. Times are Unix timestamps.
 """
 
 from __future__ import annotations
@@ -11,10 +11,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
-from tenure.jobs import health
-from tenure.jobs.records import HISTORY_LENGTH, Failure, StoredRun, Summary
-from tenure.jobs.status import NOT_KEPT, ItemCounts, JobStatus, kept_of, run_state
-from tenure.jobs.values import item_text
+from tenure.jobs.admin import health
+from tenure.jobs.admin.status import NOT_KEPT, ItemCounts, JobStatus, kept_of, run_state
+from tenure.jobs.model.records import HISTORY_LENGTH, Failure, StoredRun, Summary
+from tenure.jobs.model.values import item_text
 from tenure.web.confidential import Confidential
 
 # The order in which open runs are listed.

@@ -12,9 +12,9 @@ from typing import Any, Final
 
 from tenure.core.plain import plain
 from tenure.core.problems import Problem
-from tenure.jobs.health import PROBLEM_KINDS, Diagnosis
-from tenure.jobs.records import StoredRun
-from tenure.jobs.status import ItemCounts, RunFailure, group_failures, open_call
+from tenure.jobs.admin.health import PROBLEM_KINDS, Diagnosis
+from tenure.jobs.admin.status import ItemCounts, RunFailure, group_failures, open_call
+from tenure.jobs.model.records import StoredRun
 from tenure.web import schedule_text
 from tenure.web.jobs import OPEN_STATES, JobView, RunView, from_record, shown_state
 

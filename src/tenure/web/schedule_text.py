@@ -8,9 +8,9 @@ import re
 from datetime import timezone
 from typing import Final
 
-from tenure.core.errors import UsageError
-from tenure.jobs.records import Registration
-from tenure.jobs.times import Cron
+from tenure.jobs.model.records import Registration
+from tenure.jobs.model.times import Cron
+from tenure.runtime.errors import UsageError
 
 _UNITS_MS: Final = {"day": 86_400_000, "hour": 3_600_000, "minute": 60_000, "second": 1000}
 # The formats in which Celery and APScheduler print their schedules.

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import Any, ClassVar, Final
 
-from tenure.core.runtime.address import Address
-from tenure.core.runtime.extras import extra
+from tenure.runtime.address import Address
+from tenure.runtime.extras import extra
 
 with extra("web"):
     import uvicorn

@@ -8,15 +8,15 @@ from functools import lru_cache
 from typing import Any, Final, Generic, TypeVar
 
 from tenure._coordinator import AsyncCoordinator
-from tenure.core.errors import CoordinationError, Unavailable
 from tenure.core.problems import Area, Problem
 from tenure.core.values import LeaseInfo
 from tenure.health.check import find_problems
 from tenure.health.elections import examine_elections
-from tenure.jobs.health import as_problems
-from tenure.jobs.recovery import incident_problems
-from tenure.jobs.status import ItemCounts, RunFailure, count_items, read_failures, read_status
+from tenure.jobs.admin.health import as_problems
+from tenure.jobs.admin.recovery import incident_problems
+from tenure.jobs.admin.status import ItemCounts, RunFailure, count_items, read_failures, read_status
 from tenure.jobs.storage import JobStorage
+from tenure.runtime.errors import CoordinationError, Unavailable
 from tenure.web import elections
 from tenure.web.backend import READY_TIMEOUT_S, read_backend
 from tenure.web.holders import read_holders, read_name

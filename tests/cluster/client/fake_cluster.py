@@ -18,7 +18,7 @@ from tenure.cluster.platform.ports import Connection, Env, Hello, Welcome
 from tenure.cluster.protocol.codec import frame, pack, unpack, unpack_stream
 from tenure.cluster.protocol.codes import Op, Push, Status
 from tenure.cluster.server.handlers import election_state
-from tenure.core.runtime.env import Timer
+from tenure.runtime.env import Timer
 
 _HEADER = struct.Struct("<BBHIQq")
 POLL_S = 0.01

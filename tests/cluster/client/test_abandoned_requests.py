@@ -9,8 +9,8 @@ import pytest
 
 from tenure._connect_raft import raft_of
 from tenure.cluster.protocol.codes import Op, Status
-from tenure.core.errors import Indeterminate, Unavailable, UsageError
 from tenure.core.values import Outcome
+from tenure.runtime.errors import Indeterminate, Unavailable, UsageError
 from tests.cluster.client.fake_cluster import LOST_REPLY, SEVERED_AFTER, Fate
 from tests.cluster.client.support import World, counts, outcome_of, simulate
 

@@ -21,9 +21,9 @@ from tenure.cluster.client.acquire import AcquireRequest
 from tenure.cluster.client.lease_requests import ExtendRequest, ReleaseRequest
 from tenure.cluster.client.link.dispatcher import Dispatcher
 from tenure.cluster.net.connection import SharedConnection
-from tenure.core.errors import Indeterminate, LeaseLostError, Unavailable, UsageError
 from tenure.core.limits import ACQUIRE_ALL_MAX_NAMES
-from tenure.core.runtime.env import boot_clock
+from tenure.runtime.env import boot_clock
+from tenure.runtime.errors import Indeterminate, LeaseLostError, Unavailable, UsageError
 from tests.support import eventually
 from tests.support.nodes import NodeGroup
 

@@ -10,7 +10,7 @@ import pytest
 from tenure._coordinator import Coordinator
 from tenure.cluster.client.backend import RaftBackend
 from tenure.cluster.protocol.codes import Op
-from tenure.core.errors import LeaseLostError
+from tenure.runtime.errors import LeaseLostError
 from tests.cluster.client.support import World, held, simulate
 
 pytestmark = pytest.mark.quick

@@ -20,9 +20,9 @@ from tenure.cluster.net import NodeNetwork
 from tenure.cluster.net.secrets import Secret, Secrets
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Hello
-from tenure.core.errors import AuthenticationError, CoordinationError, ProtocolError, Unavailable, UsageError
-from tenure.core.runtime.address import Address
-from tenure.core.runtime.io_thread import IoThread
+from tenure.runtime.address import Address
+from tenure.runtime.errors import AuthenticationError, CoordinationError, ProtocolError, Unavailable, UsageError
+from tenure.runtime.io_thread import IoThread
 from tests.cluster.client.support import World, simulate
 from tests.support.nodes import free_ports
 

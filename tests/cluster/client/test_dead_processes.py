@@ -19,7 +19,7 @@ from tenure._connect_raft import raft_of
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.protocol.codes import Op
 from tenure.cluster.protocol.operations import BOOT_KEY_PREFIX
-from tenure.core.runtime import processes
+from tenure.runtime import processes
 from tests.cli.support_cli import environ
 from tests.cluster.client.fake_cluster import LOST_REQUEST
 from tests.cluster.client.support import World, simulate
@@ -31,12 +31,12 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="other systems l
 
 FAMILY = """
 import os, subprocess, sys
-from tenure.core.runtime.processes import find_running_descendant, origin_of, own_mark
+from tenure.runtime.processes import find_running_descendant, origin_of, own_mark
 from tenure.testing import eventually
 mark = own_mark()
 def start(code):
     return subprocess.Popen([sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-child = start("from tenure.core.runtime.processes import own_mark; print(own_mark(), flush=True); input()")
+child = start("from tenure.runtime.processes import own_mark; print(own_mark(), flush=True); input()")
 childs = int(child.stdout.readline())
 origin = origin_of(child.pid)
 assert find_running_descendant(childs, origin) == child.pid, "its parent is not its child"
@@ -48,7 +48,7 @@ assert find_running_descendant(mark, origin_of(os.getpid())) == os.getpid()
 LATE = """
 import subprocess
 child = subprocess.Popen(["sleep", "60"])
-from tenure.core.runtime.processes import own_mark
+from tenure.runtime.processes import own_mark
 assert own_mark() == 0
 child.kill()
 """
@@ -56,7 +56,7 @@ ALONE = """
 import resource, subprocess, tenure
 coordinator = tenure.connect("127.0.0.1:1", wait=False)
 child = subprocess.Popen(["sleep", "60"])
-from tenure.core.runtime.processes import own_mark
+from tenure.runtime.processes import own_mark
 try:
     assert resource.prlimit(child.pid, resource.RLIMIT_RTTIME)[0] == own_mark() != 0, "the child was not marked"
 finally:
@@ -64,7 +64,7 @@ finally:
 """
 FALSE_REPORTER = """
 import select, socket, sys
-from tenure.core.runtime.processes import _MESSAGE, own_mark
+from tenure.runtime.processes import _MESSAGE, own_mark
 from tests.support.unprivileged import drop_privileges
 cluster, client, user = sys.argv[1:]
 claim = _MESSAGE.pack(bytes.fromhex(client), own_mark())
@@ -84,7 +84,7 @@ print(len(met))
 """
 RUNNING_AWAY = """
 import os, resource, select, sys, time
-from tenure.core.runtime.processes import find_running_descendant, origin_of, own_mark
+from tenure.runtime.processes import find_running_descendant, origin_of, own_mark
 stop, going_on = os.pipe()
 answer, question = os.pipe()
 if not (first := os.fork()):
@@ -117,7 +117,7 @@ print(time.monotonic() - began)
 CROWDED = """
 import asyncio, os, resource, subprocess, sys
 from tenure.cluster.platform.env import RealEnv
-from tenure.core.runtime.processes import ProcessMonitor, socket_name
+from tenure.runtime.processes import ProcessMonitor, socket_name
 CROWD = '''
 import socket, sys
 crowd = [socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) for _ in range(100)]

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from tenure.cluster.protocol.codes import Op, Status
-from tenure.core.errors import Indeterminate, Unavailable, UsageError
+from tenure.runtime.errors import Indeterminate, Unavailable, UsageError
 from tenure.strategic import CandidateInfo, Candidates, ElectionResult, FifoStrategy, RankedStrategy
 from tests.cluster.client.fake_cluster import LOST_REPLY, Fate
 from tests.cluster.client.support import World, simulate

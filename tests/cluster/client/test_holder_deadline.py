@@ -8,10 +8,10 @@ import pytest
 
 from tenure.cluster.client.link.connection import SENT_LOG_MAX, SentLog
 from tenure.cluster.protocol.codes import Op, Status
-from tenure.core.errors import LeaseLostError
 from tenure.core.lease_state import MARGIN_S
 from tenure.core.limits import CLOCK_DRIFT
 from tenure.core.values import Extended, NotHeld, Unknown
+from tenure.runtime.errors import LeaseLostError
 from tests.cluster.client.fake_cluster import LOST_REPLY, SEVERED_AFTER, Fate
 from tests.cluster.client.support import World, simulate
 

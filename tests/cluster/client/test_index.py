@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from tenure.cluster.protocol.codes import Op
-from tenure.core.errors import ProtocolError
 from tenure.core.index import Want
+from tenure.runtime.errors import ProtocolError
 from tests.cluster.client.fake_cluster import Fate
 from tests.cluster.client.support import World, outcome_of, simulate
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from tenure.cluster.protocol.codes import Op, Status
-from tenure.core.errors import AuthenticationError, Indeterminate, Unavailable
+from tenure.runtime.errors import AuthenticationError, Indeterminate, Unavailable
 from tests.cluster.client.fake_cluster import Fate
 from tests.cluster.client.support import World, outcome_of, simulate
 

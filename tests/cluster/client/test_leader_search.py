@@ -15,7 +15,7 @@ from tenure.cluster.client.link.leader_search import (
     SEARCH_AGAIN_MIN_S,
     LeaderSearch,
 )
-from tenure.core.errors import AuthenticationError
+from tenure.runtime.errors import AuthenticationError
 from tests.cluster.client.support import World, simulate
 
 pytestmark = pytest.mark.quick

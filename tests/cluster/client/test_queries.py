@@ -9,8 +9,8 @@ import pytest
 from tenure.cluster._table import LeaseTable
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.protocol.limits import LEASES_PAGE_MAX
-from tenure.core.errors import ProtocolError, Unavailable, UsageError
 from tenure.core.values import LeaderGroupState, LeaderState
+from tenure.runtime.errors import ProtocolError, Unavailable, UsageError
 from tests.cluster.client.fake_cluster import LOST_REPLY, Fate
 from tests.cluster.client.support import World, outcome_of, simulate
 

@@ -8,7 +8,7 @@ import pytest
 
 from tenure.cluster.client.record_watch import RecordListing, RecordPage
 from tenure.cluster.protocol.codes import Op, Status
-from tenure.core.errors import FencedError, Indeterminate, ProtocolError, Unavailable, VersionConflictError
+from tenure.runtime.errors import FencedError, Indeterminate, ProtocolError, Unavailable, VersionConflictError
 from tests.cluster.client.fake_cluster import LOST_REPLY, LOST_REQUEST, SEVERED_AFTER, SEVERED_BEFORE, Fate
 from tests.cluster.client.support import World, outcome_of, simulate
 

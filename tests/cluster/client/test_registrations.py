@@ -9,9 +9,9 @@ import pytest
 
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.protocol.limits import CANDIDATE_INFO_MAX_BYTES
-from tenure.core.errors import Unavailable, UsageError
 from tenure.core.limits import TOKEN_MAX
 from tenure.core.values import Outcome
+from tenure.runtime.errors import Unavailable, UsageError
 from tenure.strategic import CandidateInfo
 from tests.cluster.client.fake_cluster import LOST_REPLY, SEVERED_AFTER, SEVERED_BEFORE, Fate
 from tests.cluster.client.support import World, simulate

@@ -11,8 +11,8 @@ import pytest
 
 from tenure._connect_raft import raft_of
 from tenure.cluster.protocol.codes import Op
-from tenure.core.errors import Indeterminate, LeaseLostError, Unavailable
 from tenure.core.values import Outcome
+from tenure.runtime.errors import Indeterminate, LeaseLostError, Unavailable
 from tests.cluster.client.fake_cluster import LOST_REPLY, Fate
 from tests.cluster.client.support import World, held, outcome_of, scheduled_timers, simulate
 

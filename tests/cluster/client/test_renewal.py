@@ -8,9 +8,9 @@ import pytest
 
 from tenure._connect_raft import raft_of
 from tenure.cluster.protocol.codes import Op, Status
-from tenure.core.errors import Unavailable
-from tenure.core.lease import AsyncLease
+from tenure.core.api.lease import AsyncLease
 from tenure.core.limits import CLOCK_DRIFT
+from tenure.runtime.errors import Unavailable
 from tests.cluster.client.fake_cluster import LOST_REPLY, SEVERED_AFTER, Fate
 from tests.cluster.client.support import World, simulate
 

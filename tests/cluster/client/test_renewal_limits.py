@@ -8,8 +8,8 @@ import socket
 import pytest
 
 from tenure.cluster.protocol.codes import Op
-from tenure.core.errors import LeaseLostError
 from tenure.core.values import Extended
+from tenure.runtime.errors import LeaseLostError
 from tests.cluster.client.fake_cluster import Fate
 from tests.cluster.client.support import World, simulate
 from tests.cluster.client.test_renewal import held

@@ -8,7 +8,7 @@ import pytest
 
 from tenure._connect_raft import raft_of
 from tenure.cluster.protocol.codes import Op, Status
-from tenure.core.errors import Indeterminate, ProtocolError, Unavailable
+from tenure.runtime.errors import Indeterminate, ProtocolError, Unavailable
 from tests.cluster.client.fake_cluster import LOST_REPLY, LOST_REQUEST, SEVERED_AFTER, SEVERED_BEFORE, Fate
 from tests.cluster.client.support import World, outcome_of, simulate
 

@@ -9,7 +9,7 @@ import pytest
 
 from tenure._connect_raft import raft_of
 from tenure.cluster.protocol.codes import Op, Status
-from tenure.core.errors import Indeterminate
+from tenure.runtime.errors import Indeterminate
 from tests.cluster.client.fake_cluster import LOST_REPLY, Fate, Request
 from tests.cluster.client.support import World, simulate
 from tests.cluster.client.test_renewal import held

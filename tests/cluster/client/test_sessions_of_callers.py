@@ -27,10 +27,10 @@ from tenure.cluster.client.link.request import RequestState
 from tenure.cluster.protocol.codec import pack, unpack
 from tenure.cluster.protocol.codes import Op
 from tenure.core import arguments
-from tenure.core.errors import LossReason
-from tenure.core.lease import AsyncLease, Lease
-from tenure.core.runtime.waiters import ThreadWaiter
+from tenure.core.api.lease import AsyncLease, Lease
 from tenure.core.values import Extended, Outcome
+from tenure.runtime.errors import LossReason
+from tenure.runtime.waiters import ThreadWaiter
 from tests.cluster.client.support import World, simulate
 from tests.cluster.client.test_renewal import held
 
@@ -114,7 +114,7 @@ class ThreadSwitcher:
 
     def acquisition(self) -> tuple[AcquireRequest, ThreadWaiter]:
         spec = arguments.acquire_spec((b"job",), LEASE_S, 10 * LEASE_S, 1, 0, True, None, None, b"me")
-        with patch("tenure.core.runtime.waiters._blocked_loop_reported", True):
+        with patch("tenure.runtime.waiters._blocked_loop_reported", True):
             return AcquireRequest(self.client.sessions, spec, 5.0), ThreadWaiter(self.client.dispatcher.wake_soon)
 
     def acquire_up_to_the_grant(self, request: AcquireRequest, waiter: ThreadWaiter) -> None:

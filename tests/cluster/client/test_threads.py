@@ -16,9 +16,9 @@ import pytest
 import tenure
 from tenure._connect_raft import raft_of
 from tenure._coordinator import Coordinator
-from tenure.core.errors import LeaseLostError, UsageError
-from tenure.core.lease import Lease
+from tenure.core.api.lease import Lease
 from tenure.core.values import Extended
+from tenure.runtime.errors import LeaseLostError, UsageError
 from tests.cluster.client.support import counts
 from tests.support import eventually
 

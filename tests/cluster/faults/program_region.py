@@ -11,7 +11,7 @@ import sys
 import threading
 
 import tenure
-from tenure.core.runtime.env import boot_clock
+from tenure.runtime.env import boot_clock
 
 LEASE_S = 10.0
 CHECK_INTERVAL_S = 0.02

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import tenure
-from tenure.core.runtime.env import boot_clock
+from tenure.runtime.env import boot_clock
 from tests.simulation.history.recorder import Record, Recorder, load
 
 CHECK_DURATION_MAX_S = 0.005

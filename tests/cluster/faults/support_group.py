@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import tenure
-from tenure.core.runtime.env import boot_clock
+from tenure.runtime.env import boot_clock
 from tests.cluster.faults.support_links import Links
 from tests.cluster.faults.support_netns import Network
 from tests.support import eventually

@@ -17,7 +17,7 @@ from typing import Any
 
 import tenure
 import tenure.fencing
-from tenure.core.runtime.env import boot_clock
+from tenure.runtime.env import boot_clock
 from tests.simulation.history.recorder import Record
 
 ANSWERS_WITHIN_S = 30.0

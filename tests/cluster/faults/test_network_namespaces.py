@@ -9,7 +9,7 @@ import pytest
 
 import tenure
 from tenure.cluster.platform.sockets import is_local, source_address
-from tenure.core.runtime.env import boot_clock
+from tenure.runtime.env import boot_clock
 from tests.cluster.faults.support_group import NODE_PORT, STEADY, NamespaceGroup, leads, status_of
 from tests.cluster.faults.support_netns import NETWORK, inside, network
 from tests.support import eventually

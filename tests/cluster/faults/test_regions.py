@@ -8,7 +8,7 @@ import pytest
 
 import tenure
 from tenure.cluster.config import ELECTIONS
-from tenure.core.runtime.env import boot_clock
+from tenure.runtime.env import boot_clock
 from tests.cluster.faults.support_group import LinkedGroup
 
 ONE_WAY_S = 0.05

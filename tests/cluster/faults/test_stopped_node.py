@@ -8,7 +8,7 @@ import pytest
 
 import tenure
 from tenure.cluster.protocol.codes import Op, Status
-from tenure.core.runtime.env import boot_clock
+from tenure.runtime.env import boot_clock
 from tests.cluster.faults.support_frame_client import REFUSALS, FrameClient, acquire, wait_for
 from tests.cluster.faults.support_group import LONGEST_S, STEADY, caught_up, follows, leads, status_of
 from tests.support import eventually

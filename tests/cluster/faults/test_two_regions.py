@@ -19,7 +19,7 @@ import pytest
 import tenure
 from bench.delay import delayed
 from tenure.cluster.config import ELECTIONS
-from tenure.core.runtime.env import boot_clock
+from tenure.runtime.env import boot_clock
 from tenure.stores import lookup
 from tenure.stores.connect import prepare
 from tests.cluster.faults.program_region import LEASE_S

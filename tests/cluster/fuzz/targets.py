@@ -23,7 +23,7 @@ from tenure.cluster.storage import journal_format as r
 from tenure.cluster.storage import meta, snapshots
 from tenure.cluster.storage.damage import StorageDamaged
 from tenure.cluster.storage.replay import Segment, replay
-from tenure.core.errors import UsageError
+from tenure.runtime.errors import UsageError
 from tests.cluster.fuzz.fuzzer import Target
 from tests.cluster.storage.test_damage import segments_of, written
 from tests.cluster.storage.test_snapshots import decode

@@ -8,7 +8,7 @@ import pytest
 
 from tenure.cluster.group.forming import FormingDecision, Survey, decide, has_nothing_to_protect
 from tenure.cluster.protocol.status import Report
-from tenure.core.errors import AuthenticationError
+from tenure.runtime.errors import AuthenticationError
 
 pytestmark = pytest.mark.quick
 

@@ -16,7 +16,7 @@ from tenure.cluster.platform.ports import Hello
 from tenure.cluster.protocol.codec import frame, pack, unpack
 from tenure.cluster.protocol.codes import Op
 from tenure.cluster.protocol.limits import FRAME_MAX_BYTES, PROTOCOL_VERSION
-from tenure.core.runtime.address import Address
+from tenure.runtime.address import Address
 
 TIMEOUT_S = 30.0
 

@@ -17,8 +17,8 @@ from tenure.cluster.net.tls import Credentials
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Connection, Hello, Welcome
 from tenure.cluster.protocol.codec import frame
-from tenure.core.runtime.address import Address
-from tenure.core.runtime.env import new_loop
+from tenure.runtime.address import Address
+from tenure.runtime.env import new_loop
 from tests.support.nodes import free_ports
 
 SECRET = b"a long random secret"

@@ -10,8 +10,8 @@ import pytest
 from tenure.cluster.config import NodeConfig
 from tenure.cluster.net import check_exposure
 from tenure.cluster.net.secrets import Secrets
-from tenure.core.errors import UsageError
-from tenure.core.runtime.address import Address
+from tenure.runtime.address import Address
+from tenure.runtime.errors import UsageError
 
 pytestmark = pytest.mark.quick
 

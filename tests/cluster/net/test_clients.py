@@ -17,8 +17,8 @@ import pytest
 from tenure.cluster.net import open_client
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Connection, Hello
-from tenure.core.errors import AuthenticationError, ProtocolError, UsageError
-from tenure.core.runtime.address import Address
+from tenure.runtime.address import Address
+from tenure.runtime.errors import AuthenticationError, ProtocolError, UsageError
 from tests.cluster.net.support import SECRET, Node, Raw, addresses, client, mesh, run, until
 
 pytestmark = pytest.mark.quick

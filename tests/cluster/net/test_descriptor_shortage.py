@@ -12,9 +12,9 @@ import pytest
 _SHORTAGE = """
 import asyncio, logging, os, resource, socket, sys
 
-from tenure.core.runtime.address import Address
+from tenure.runtime.address import Address
 from tenure.cluster.platform.env import RealEnv
-from tenure.core.runtime.env import new_loop
+from tenure.runtime.env import new_loop
 from tenure.cluster.net import open_client, pending_handshakes
 from tenure.cluster.platform.sockets import RESERVED_DESCRIPTORS
 from tests.cluster.net.support import SECRET, Node, addresses, client, until
@@ -99,9 +99,9 @@ def test_listener_resumes_after_descriptor_shortage(loop: str) -> None:
 _IDLE_CONNECTION_FLOOD = """
 import asyncio, logging, os, resource, socket, sys
 
-from tenure.core.runtime.address import Address
+from tenure.runtime.address import Address
 from tenure.cluster.platform.env import RealEnv
-from tenure.core.runtime.env import new_loop
+from tenure.runtime.env import new_loop
 from tenure.cluster.net import open_client, pending_handshakes
 from tenure.cluster.platform.sockets import RESERVED_DESCRIPTORS
 from tests.cluster.net.support import SECRET, Node, addresses, client, until

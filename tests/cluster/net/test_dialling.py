@@ -15,8 +15,8 @@ import pytest
 
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.sockets import is_local
-from tenure.core.runtime.address import Address
-from tenure.core.runtime.threads import DaemonThread
+from tenure.runtime.address import Address
+from tenure.runtime.threads import DaemonThread
 from tests.cluster.net.support import Node, run
 from tests.support import eventually
 from tests.support.nodes import free_ports

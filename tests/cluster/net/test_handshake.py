@@ -25,7 +25,7 @@ from tenure.cluster.net.secrets import SECRETS_PER_ROLE_MAX, Secret, Secrets
 from tenure.cluster.platform.ports import Hello, Welcome
 from tenure.cluster.protocol.codec import pack, unpack
 from tenure.cluster.protocol.limits import HANDSHAKE_MAX_BYTES, PROTOCOL_VERSION
-from tenure.core.errors import AuthenticationError, CoordinationError, ProtocolError, UsageError
+from tenure.runtime.errors import AuthenticationError, CoordinationError, ProtocolError, UsageError
 from tests.cluster.net.support import quick
 
 pytestmark = pytest.mark.quick

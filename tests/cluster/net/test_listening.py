@@ -14,8 +14,8 @@ from tenure.cluster.net import open_client
 from tenure.cluster.net.connection import SharedConnection
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.sockets import open_sockets
-from tenure.core.errors import UsageError
-from tenure.core.runtime.address import Address
+from tenure.runtime.address import Address
+from tenure.runtime.errors import UsageError
 from tests.cluster.net.support import SECRET, Node, addresses, client, formed, run, until
 from tests.support.unprivileged import run_unprivileged
 
@@ -172,7 +172,7 @@ def test_unusable_address_raises_usage_error(listen: str, text: str, hint: str) 
 
 PRIVILEGED_PORT = """
 from tenure.cluster.platform.env import RealEnv
-from tenure.core.errors import UsageError
+from tenure.runtime.errors import UsageError
 from tests.cluster.net.support import Node, addresses, run
 from tests.support.unprivileged import drop_privileges
 

@@ -12,7 +12,7 @@ from tenure.cluster.net import open_client
 from tenure.cluster.net.memory_budget import SMALL_BYTES, MemoryBudget
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Connection
-from tenure.core.runtime.address import Address
+from tenure.runtime.address import Address
 from tests.cluster.net.support import SECRET, Raw, client, mesh, run, until
 from tests.cluster.net.test_pending_handshakes import is_served
 

@@ -12,7 +12,7 @@ from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Hello
 from tenure.cluster.protocol.codec import frame
 from tenure.cluster.protocol.limits import PEER_FRAME_MAX_BYTES
-from tenure.core.errors import UsageError
+from tenure.runtime.errors import UsageError
 from tests.cluster.net.support import Node, Raw, addresses, formed, mesh, run, until
 
 pytestmark = pytest.mark.quick

@@ -15,7 +15,7 @@ from tenure.cluster.net.secrets import Secrets
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Hello, Welcome
 from tenure.cluster.protocol.codec import frame, pack, unpack
-from tenure.core.runtime.address import Address
+from tenure.runtime.address import Address
 from tests.cluster.net.support import Node, Raw, addresses, formed, run, until
 from tests.simulation.virtual.world import SimWorld
 

@@ -17,7 +17,7 @@ from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Hello, Welcome
 from tenure.cluster.protocol.codec import frame, pack, unpack
 from tenure.cluster.protocol.limits import HANDSHAKE_MAX_BYTES, PROTOCOL_VERSION
-from tenure.core.runtime.address import Address
+from tenure.runtime.address import Address
 from tests.cluster.net.support import Node, Raw, addresses, client, mesh, run, until
 from tests.cluster.net.test_clients import opened
 

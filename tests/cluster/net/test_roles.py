@@ -11,8 +11,8 @@ from tenure.cluster.net import open_client
 from tenure.cluster.net.secrets import ROLES, SECRET_MAX_BYTES, Secrets, parse_secrets
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Hello
-from tenure.core.errors import AuthenticationError, UsageError
-from tenure.core.runtime.address import Address
+from tenure.runtime.address import Address
+from tenure.runtime.errors import AuthenticationError, UsageError
 from tests.cluster.net.support import Node, addresses, client, formed, mesh, run, until
 
 pytestmark = pytest.mark.quick

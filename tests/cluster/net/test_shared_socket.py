@@ -20,7 +20,7 @@ from tenure.cluster.net import open_client
 from tenure.cluster.net.connection import SharedConnection, SocketConnection
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.protocol.codec import frame, pack
-from tenure.core.runtime.address import Address
+from tenure.runtime.address import Address
 from tests.cluster.net.support import SECRET, client, mesh, run, until
 
 pytestmark = [pytest.mark.quick, pytest.mark.skipif(sys.platform != "linux", reason="needs epoll")]

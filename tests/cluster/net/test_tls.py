@@ -20,8 +20,8 @@ from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Connection, Hello
 from tenure.cluster.protocol.codec import frame, pack, unpack
 from tenure.cluster.protocol.limits import PROTOCOL_VERSION, TLS_HANDSHAKE_MAX_BYTES
-from tenure.core.errors import AuthenticationError, CoordinationError, UsageError
-from tenure.core.runtime.address import Address
+from tenure.runtime.address import Address
+from tenure.runtime.errors import AuthenticationError, CoordinationError, UsageError
 from tests.cluster.net.support import SECRET, Node, Raw, addresses, client, formed, mesh, run, until
 from tests.support.certificates import HOST, Authority, options
 

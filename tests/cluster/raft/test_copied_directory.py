@@ -8,7 +8,7 @@ import copy
 
 import pytest
 
-from tenure.core.errors import UsageError
+from tenure.runtime.errors import UsageError
 from tests.cluster.raft.member_requests import change, exchange, formed_group, members, start_adding
 from tests.simulation.raft.lab import World
 

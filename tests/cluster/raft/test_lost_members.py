@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tenure.core.errors import UsageError
+from tenure.runtime.errors import UsageError
 from tests.cluster.raft.member_requests import exchange, formed_group, members, start_adding
 from tests.simulation.raft.lab import World
 

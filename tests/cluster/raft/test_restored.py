@@ -11,7 +11,7 @@ import pytest
 from tenure.cluster.protocol.codec import pack
 from tenure.cluster.recovery import directories
 from tenure.cluster.recovery.backup import NewGroupState
-from tenure.core.errors import UsageError
+from tenure.runtime.errors import UsageError
 from tests.simulation.raft.lab import LabEnv, World
 from tests.simulation.virtual.disk import SimDisk
 

@@ -22,9 +22,9 @@ from tenure.cluster.protocol.status import MemberStatus, NodeStatus
 from tenure.cluster.recovery.backup import decode, describe, new_group_state
 from tenure.cluster.server import backups as backups_module
 from tenure.cluster.server.backups import Backups
-from tenure.core.errors import Unavailable, UsageError
 from tenure.core.limits import METADATA_MAX_BYTES
-from tenure.core.runtime.io_thread import IoThread
+from tenure.runtime.errors import Unavailable, UsageError
+from tenure.runtime.io_thread import IoThread
 from tests.cluster.server.test_cluster_id import restore
 from tests.support import eventually
 

@@ -16,7 +16,7 @@ from tenure.cluster.raft import node as raft_node
 from tenure.cluster.raft.formats import encode_snapshot
 from tenure.cluster.server import format_level
 from tenure.cluster.server.server import Server
-from tenure.core.errors import CoordinationError
+from tenure.runtime.errors import CoordinationError
 from tests.simulation.raft.lab import LabNode, World
 from tests.simulation.raft.variants import SKIPS_UNKNOWN_FORMAT, UNMODIFIED, Variant
 

@@ -15,8 +15,8 @@ from tenure.cluster.protocol.codec import unpack
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.server.handlers import change_group
 from tenure.cluster.server.validation import fault
-from tenure.core.errors import CoordinationError, Unavailable, UsageError
 from tenure.core.limits import NODE_ID_MAX_BYTES
+from tenure.runtime.errors import CoordinationError, Unavailable, UsageError
 from tests.cluster.server.test_hostile_requests import RawClient
 from tests.cluster.server.test_retries import run_on_node
 

@@ -16,8 +16,8 @@ from tenure.cluster.platform.ports import Env, Hello
 from tenure.cluster.protocol.codes import Status
 from tenure.cluster.protocol.limits import WALL_MAX_MS
 from tenure.cluster.replica.node import Node
-from tenure.core.errors import CoordinationError
-from tenure.core.runtime.address import Address
+from tenure.runtime.address import Address
+from tenure.runtime.errors import CoordinationError
 from tests.cluster.server.test_format_levels import Bound
 from tests.simulation.raft.lab import LabNode, World
 

@@ -9,7 +9,7 @@ import random
 import pytest
 
 from tenure.cluster.storage import Durability
-from tenure.core.errors import CoordinationError
+from tenure.runtime.errors import CoordinationError
 from tests.cluster.storage.random_history import RandomHistory
 from tests.simulation.virtual.disk import Crash, SimDisk
 

@@ -15,7 +15,7 @@ CLOSED = """
 import asyncio, os, sys
 
 from tenure.cluster.platform.env import RealEnv
-from tenure.core.errors import UsageError
+from tenure.runtime.errors import UsageError
 from tenure.cluster.storage import open_storage
 from tests.support.unprivileged import CANNOT, NOBODY, drop_privileges
 

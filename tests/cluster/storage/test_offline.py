@@ -13,7 +13,7 @@ from tenure.cluster.storage import Storage, StorageDamaged, open_storage
 from tenure.cluster.storage.meta import PersistentState
 from tenure.cluster.storage.offline import StoppedNodeData, begin_directory, read_directory, read_set_aside
 from tenure.cluster.storage.snapshots import slices
-from tenure.core.errors import UsageError
+from tenure.runtime.errors import UsageError
 from tests.simulation.virtual.disk import Crash, SimDisk
 from tests.simulation.virtual.stepped import SteppedEnv
 

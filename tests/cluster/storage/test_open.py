@@ -18,7 +18,7 @@ import pytest
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.files import RealDisk
 from tenure.cluster.storage import Durability, Entry, Storage, StorageDamaged, open_storage
-from tenure.core.errors import CoordinationError, UsageError
+from tenure.runtime.errors import CoordinationError, UsageError
 from tests.simulation.virtual.disk import SimDisk
 from tests.simulation.virtual.stepped import SteppedEnv
 

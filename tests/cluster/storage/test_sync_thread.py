@@ -19,7 +19,7 @@ import pytest
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.files import RealFile
 from tenure.cluster.storage.disk_thread import DiskThread
-from tenure.core.runtime.env import new_loop
+from tenure.runtime.env import new_loop
 
 
 class Harness:

@@ -11,7 +11,7 @@ import pytest
 
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.storage import Durability, Entry, Storage, open_storage
-from tenure.core.runtime.env import new_loop
+from tenure.runtime.env import new_loop
 
 pytestmark = pytest.mark.quick
 

@@ -10,7 +10,7 @@ from unittest.mock import patch
 from tenure.cluster.recovery import directories
 from tenure.cluster.recovery.backup import Backup, new_group_state
 from tenure.cluster.storage import offline
-from tenure.core.errors import CoordinationError
+from tenure.runtime.errors import CoordinationError
 from tests.simulation.cluster.kinds import Count, Fault
 from tests.simulation.cluster.node import SimNode, restarted
 from tests.simulation.cluster.work import NAMES

@@ -9,7 +9,7 @@ from tenure.cluster.config import NodeConfig
 from tenure.cluster.protocol.codec import unpack
 from tenure.cluster.protocol.limits import WAITER_SILENCE_MAX_S
 from tenure.cluster.replica.node import Node
-from tenure.core.errors import CoordinationError
+from tenure.runtime.errors import CoordinationError
 from tests.simulation.cluster.cluster_time_check import Stamp
 from tests.simulation.violation import Violation
 from tests.simulation.virtual.host import Host

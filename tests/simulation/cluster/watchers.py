@@ -9,8 +9,8 @@ import asyncio
 from typing import Any
 
 from tenure.cluster.client.watch_events import read_page
-from tenure.core.errors import CoordinationError
 from tenure.core.values import LeaseEvent, WatchGap
+from tenure.runtime.errors import CoordinationError
 from tests.simulation.cluster.faults import Faults
 from tests.simulation.cluster.worker import Worker
 from tests.simulation.cluster.world import World

@@ -6,8 +6,8 @@ import asyncio
 from typing import TYPE_CHECKING, Any
 
 from tenure.core.candidates import CandidateInfo
-from tenure.core.errors import CoordinationError, Indeterminate
 from tenure.core.values import Outcome
+from tenure.runtime.errors import CoordinationError, Indeterminate
 from tenure.strategic.strategies import FifoStrategy, RandomStrategy, RankedStrategy, Strategy
 from tests.simulation.cluster.kinds import Work
 

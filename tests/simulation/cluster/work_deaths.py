@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from tenure._connect_raft import raft_of
 from tenure.cluster.client.witness import ClientEndedRequest, NodeEndedRequest
 from tenure.cluster.protocol.codes import Status
-from tenure.core.errors import CoordinationError
+from tenure.runtime.errors import CoordinationError
 from tests.simulation.cluster.kinds import Work
 from tests.simulation.cluster.worker import Worker
 from tests.simulation.violation import Violation

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Any
 
-from tenure.core.errors import CoordinationError, FencedError, Indeterminate, Unavailable, VersionConflictError
+from tenure.runtime.errors import CoordinationError, FencedError, Indeterminate, Unavailable, VersionConflictError
 from tests.simulation.cluster.kinds import Work
 
 if TYPE_CHECKING:

@@ -17,8 +17,8 @@ from tenure.cluster.client.link.connector import TcpConnector
 from tenure.cluster.client.link.request import Request
 from tenure.cluster.net.secrets import Secrets
 from tenure.cluster.protocol.codes import Status
-from tenure.core.errors import CoordinationError, Indeterminate, LeaseLostError, Unavailable
 from tenure.core.values import Extended, NotHeld, Unknown
+from tenure.runtime.errors import CoordinationError, Indeterminate, LeaseLostError, Unavailable
 from tests.simulation.cluster import work_records
 from tests.simulation.violation import Violation
 from tests.simulation.virtual.host import Host

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 from tenure.cluster.config import NodeConfig
 from tenure.cluster.storage import Durability
-from tenure.core.errors import CoordinationError
-from tenure.core.runtime.address import Address
+from tenure.runtime.address import Address
+from tenure.runtime.errors import CoordinationError
 from tests.simulation.cluster.checks import Observer
 from tests.simulation.cluster.group_settings import GroupSettings
 from tests.simulation.cluster.model_table import fresh_table

@@ -12,7 +12,7 @@ from tenure.cluster.client.backend import RaftBackend
 from tenure.cluster.client.link.connector import TcpConnector
 from tenure.cluster.net.discovery import Discovery, parse_discover
 from tenure.cluster.net.secrets import NO_SECRETS
-from tenure.core.errors import CoordinationError
+from tenure.runtime.errors import CoordinationError
 
 if TYPE_CHECKING:
     from tests.simulation.group.world import World

@@ -7,7 +7,7 @@ import itertools
 from dataclasses import dataclass, replace
 from typing import Literal
 
-from tenure.core.runtime.address import Address
+from tenure.runtime.address import Address
 from tests.simulation.group.machine import Machine
 from tests.simulation.group.promise import Promise
 from tests.simulation.group.world import World

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 
 from tenure.cluster.storage.storage import SET_ASIDE
-from tenure.core.errors import CoordinationError
+from tenure.runtime.errors import CoordinationError
 from tests.simulation.group.machine import Machine
 from tests.simulation.group.world import World
 

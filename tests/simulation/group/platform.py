@@ -8,8 +8,8 @@ from dataclasses import replace
 from typing import get_args
 
 from tenure.cluster.config import REPLACE_AFTER_S
-from tenure.core.errors import CoordinationError
 from tenure.health.check import find_problems
+from tenure.runtime.errors import CoordinationError
 from tests.simulation.group.clients import LEASE, Client
 from tests.simulation.group.controller import TICK_S, Controller, Pod, Release, Storage
 from tests.simulation.group.promise import Case

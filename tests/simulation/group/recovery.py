@@ -10,7 +10,7 @@ from dataclasses import replace
 from tenure.cluster.client.link.connector import TcpConnector
 from tenure.cluster.net.secrets import NO_SECRETS
 from tenure.cluster.recovery.recover import Recovery
-from tenure.core.errors import CoordinationError, UsageError
+from tenure.runtime.errors import CoordinationError, UsageError
 from tests.simulation.group.clients import LEASE_TIMES_S
 from tests.simulation.group.machine import Machine
 from tests.simulation.group.world import World

@@ -13,7 +13,7 @@ from typing import Any
 
 from tenure.cluster.config import NodeConfig
 from tenure.cluster.replica.node import Node
-from tenure.core.runtime.address import Address
+from tenure.runtime.address import Address
 from tests.simulation.group.checks import Checks
 from tests.simulation.group.clients import DISCOVER, Client
 from tests.simulation.group.machine import Machine

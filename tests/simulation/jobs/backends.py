@@ -12,9 +12,9 @@ from tenure.cluster.local import LocalConnector, LocalNode
 from tenure.cluster.net import memory_pair
 from tenure.cluster.platform.ports import Connection, Hello, Welcome
 from tenure.core.backend import TIMEOUT_S, Backend
-from tenure.core.errors import Indeterminate
 from tenure.core.index import INDEXED_PREFIX, Want
 from tenure.core.promises import Promises
+from tenure.runtime.errors import Indeterminate
 from tenure.stores import FIRST_EPOCH, WAITING_LIST, Document, Listed, Read, Reserved, Seen, Swap, lookup
 from tenure.stores.backend import StoreBackend
 from tenure.stores.index import MemoryIndex, MemoryWaitingLists, ScannedIndex

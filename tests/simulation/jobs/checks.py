@@ -14,13 +14,13 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 import tenure
-from tenure.core.errors import CoordinationError, UsageError
 from tenure.core.problems import Problem
-from tenure.jobs.admin import job_problems
-from tenure.jobs.status import RunState
+from tenure.jobs.admin.api import job_problems
+from tenure.jobs.admin.status import RunState
+from tenure.jobs.model.times import ms_of, run_id
 from tenure.jobs.storage import JobStorage, run_key
 from tenure.jobs.storage.encoding import decode_run
-from tenure.jobs.times import ms_of, run_id
+from tenure.runtime.errors import CoordinationError, UsageError
 from tests.simulation.jobs.clients import answer_truthfully, resolve_truthfully
 from tests.simulation.jobs.processes import START
 from tests.simulation.jobs.service import Effect

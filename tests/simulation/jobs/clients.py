@@ -8,9 +8,9 @@ from datetime import datetime, timezone
 from typing import TYPE_CHECKING, Any
 
 import tenure
-from tenure.core.errors import CoordinationError
+from tenure.jobs.admin.status import RunState
 from tenure.jobs.decorators import AsyncJob
-from tenure.jobs.status import RunState
+from tenure.runtime.errors import CoordinationError
 from tests.simulation.jobs.backends import SimulatedStore
 from tests.simulation.jobs.processes import START
 

@@ -7,18 +7,20 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from tenure.jobs import health, incidents, rescue, states, ticker
-from tenure.jobs.attempt import supervisor
+from tenure.jobs.admin import health
+from tenure.jobs.attempt import rescue, supervisor
 from tenure.jobs.attempt.claim import Claim, Worker
 from tenure.jobs.attempt.invocation import Invocation
 from tenure.jobs.attempt.loop import Loop
 from tenure.jobs.attempt.placeholder import MissingResult
+from tenure.jobs.attempt.step_table import StepTransaction
 from tenure.jobs.attempt.steps import Steps, _Call
-from tenure.jobs.items import Items, _Pace
-from tenure.jobs.records import Step, StoredRun
+from tenure.jobs.execution import ticker
+from tenure.jobs.execution.items import Items, _Pace
+from tenure.jobs.model import incidents, states
+from tenure.jobs.model.records import Step, StoredRun
 from tenure.jobs.storage import JobStorage
 from tenure.jobs.transactions.outbox import OutboxMover
-from tenure.jobs.transactions.step_table import StepTransaction
 from tenure.jobs.worker.dispatcher import JobDispatcher
 from tests.simulation.jobs import scripts
 from tests.simulation.jobs.run import run

@@ -12,7 +12,7 @@ import tenure
 from tenure.jobs.attempt.claim import Claim
 from tenure.jobs.attempt.handles import AsyncRun
 from tenure.jobs.decorators import AsyncJob, definition_of
-from tenure.jobs.records import StoredRun
+from tenure.jobs.model.records import StoredRun
 from tenure.jobs.storage import JobStorage
 from tests.jobs.support_jobs import sweep_unconditionally
 from tests.simulation.jobs.backends import SimulatedStore

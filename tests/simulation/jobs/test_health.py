@@ -11,8 +11,8 @@ import pytest
 
 import tenure
 from bench.healthy import HealthyWork, Stop, define
-from tenure.jobs.admin import job_problems
-from tenure.jobs.health import NO_WORKER_S
+from tenure.jobs.admin.api import job_problems
+from tenure.jobs.admin.health import NO_WORKER_S
 from tests.simulation.jobs.processes import Process
 from tests.simulation.jobs.world import World
 

@@ -11,7 +11,7 @@ import pytest
 
 import tenure
 from tenure.core.backend import Write
-from tenure.jobs.records import StoredRun
+from tenure.jobs.model.records import StoredRun
 from tenure.jobs.storage import JobStorage
 from tenure.jobs.worker.dispatcher import POLL_S
 from tests.simulation.jobs.backends import SimulatedStore

@@ -11,7 +11,7 @@ from typing import Any
 import tenure
 from tenure.jobs.attempt.handles import AsyncRun
 from tenure.jobs.decorators import AsyncJob
-from tenure.jobs.times import ms_of, run_id
+from tenure.jobs.model.times import ms_of, run_id
 from tests.simulation.jobs.limits import Limits
 from tests.simulation.jobs.processes import Timeline
 from tests.simulation.jobs.service import Call, CallFaults, Effect, Service, TooManyRequests

@@ -19,7 +19,7 @@ from tenure.cluster.raft.config import RaftConfig
 from tenure.cluster.raft.messages import decode
 from tenure.cluster.raft.node import RaftNode
 from tenure.cluster.storage import Storage, open_storage
-from tenure.core.errors import CoordinationError
+from tenure.runtime.errors import CoordinationError
 from tests.simulation.raft.checks import ListMachine, SafetyChecker, remember_commands
 from tests.simulation.raft.variants import UNMODIFIED, Variant
 from tests.simulation.virtual.disk import SimDisk

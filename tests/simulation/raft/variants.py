@@ -26,7 +26,7 @@ from tenure.cluster.raft.progress import Peer
 from tenure.cluster.raft.raft_log import RaftLog
 from tenure.cluster.raft.runtime import Runtime
 from tenure.cluster.raft.snapshots import Identity, SnapshotReceiver
-from tenure.core.errors import CoordinationError
+from tenure.runtime.errors import CoordinationError
 from tests.simulation.raft.checks import ListMachine
 
 logger = logging.getLogger(__name__)

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any
 
 from tenure.core.arguments import AcquireSpec
 from tenure.core.backend import Write
-from tenure.core.errors import CoordinationError, FencedError, Indeterminate, Unavailable, VersionConflictError
 from tenure.core.held_leases import HeldLeases
 from tenure.core.promises import Promises
 from tenure.core.values import Outcome
+from tenure.runtime.errors import CoordinationError, FencedError, Indeterminate, Unavailable, VersionConflictError
 from tenure.stores import lookup
 from tenure.stores.holding import DefaultTimeout, Holding, StoreLease
 from tenure.stores.monitor import Monitor

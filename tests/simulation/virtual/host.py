@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 from tenure.cluster.config import ANY_HOSTS
 from tenure.cluster.platform.ports import Disk
-from tenure.core.runtime.address import Address
+from tenure.runtime.address import Address
 from tests.simulation.virtual.disk import SimDisk
 from tests.simulation.virtual.network import Listening, Network
 

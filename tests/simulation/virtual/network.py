@@ -12,7 +12,7 @@ import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from tenure.core.runtime.address import Address
+from tenure.runtime.address import Address
 
 if TYPE_CHECKING:
     from tests.simulation.virtual.host import Host

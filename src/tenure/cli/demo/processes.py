@@ -12,7 +12,7 @@ from pathlib import Path
 from tenure._connect import connect
 from tenure.cli.child_process import COMMAND_LINE, ChildProcess, free_ports
 from tenure.cli.demo.service import PaymentService
-from tenure.core.errors import UsageError
+from tenure.runtime.errors import UsageError
 from tenure.stores import connect as stores
 from tenure.stores import lookup
 

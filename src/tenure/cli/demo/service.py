@@ -9,8 +9,8 @@ from collections import Counter
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any, NamedTuple
 
-from tenure.core.runtime.env import boot_clock
-from tenure.core.runtime.threads import DaemonThread
+from tenure.runtime.env import boot_clock
+from tenure.runtime.threads import DaemonThread
 
 CHARGE_S = 0.025
 

@@ -15,8 +15,8 @@ from tenure._options import JSON, LOG_FORMAT, Option, Parser, count, log_level
 from tenure.cli.demo import service
 from tenure.cli.demo.processes import ELECTION, JOB, LEASE_S, REPLACE_AFTER_S, RUN, VOTERS, DemoEnvironment
 from tenure.cli.output import emit_json
-from tenure.core.errors import CoordinationError, Indeterminate, Unavailable
-from tenure.core.runtime.env import boot_clock
+from tenure.runtime.env import boot_clock
+from tenure.runtime.errors import CoordinationError, Indeterminate, Unavailable
 
 T = TypeVar("T")
 

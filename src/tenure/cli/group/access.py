@@ -8,14 +8,14 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from tenure._options import open_coordinator, read_tls
-from tenure.core.errors import Unavailable
+from tenure.runtime.errors import Unavailable
 
 if TYPE_CHECKING:
     from tenure._coordinator import Coordinator
     from tenure.cluster.client.census import Census
     from tenure.cluster.client.link.connector import TcpConnector
     from tenure.cluster.platform.env import RealEnv
-    from tenure.core.runtime.io_thread import IoThread
+    from tenure.runtime.io_thread import IoThread
 
 
 def _connector(args: argparse.Namespace) -> TcpConnector:
@@ -33,7 +33,7 @@ def _connector(args: argparse.Namespace) -> TcpConnector:
 def direct_access(args: argparse.Namespace) -> Iterator[tuple[IoThread[RealEnv], TcpConnector, list[str]]]:
     """Yield what is needed to ask single nodes, and the addresses that the options stand for."""
     from tenure.cluster.platform.env import RealEnv
-    from tenure.core.runtime.io_thread import IoThread
+    from tenure.runtime.io_thread import IoThread
 
     connector, io = _connector(args), IoThread("tenure-operator", RealEnv)
     try:

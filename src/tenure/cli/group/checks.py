@@ -18,7 +18,7 @@ from tenure.cluster.protocol.limits import (
     CONNECTIONS_MAX,
 )
 from tenure.cluster.protocol.status import NodeStatus
-from tenure.core.runtime.address import Address
+from tenure.runtime.address import Address
 
 if TYPE_CHECKING:
     from tenure.core.values import LeaseInfo

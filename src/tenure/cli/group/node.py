@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from tenure._options import LOG_FORMAT, NODE, Parser, log_level, read_tls
 from tenure.cli.output import BackgroundWriter
-from tenure.core.errors import UsageError
+from tenure.runtime.errors import UsageError
 
 if TYPE_CHECKING:
     from tenure.cluster.config import NodeConfig
@@ -84,7 +84,7 @@ def read_config(args: argparse.Namespace) -> NodeConfig:
 def execute(args: argparse.Namespace) -> int:
     from tenure.cluster.platform.sockets import allow_descriptors
     from tenure.cluster.protocol.limits import DESCRIPTORS_WANTED
-    from tenure.core.runtime.env import new_loop
+    from tenure.runtime.env import new_loop
 
     config = read_config(args)
     allow_descriptors(DESCRIPTORS_WANTED)

@@ -19,7 +19,7 @@ from tenure.cluster.platform.files import (
     replace,
     resolved_path,
 )
-from tenure.core.errors import UsageError
+from tenure.runtime.errors import UsageError
 
 if TYPE_CHECKING:
     from tenure.cluster.recovery.backup import NewGroupState

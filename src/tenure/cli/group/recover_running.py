@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from tenure.cli.group.access import direct_access
 from tenure.cli.output import duration, emit, emit_json, printable, table
-from tenure.core.errors import CoordinationError, UsageError
+from tenure.runtime.errors import CoordinationError, UsageError
 
 if TYPE_CHECKING:
     from tenure.cluster.recovery.recover import Recovery, Survivors

@@ -28,7 +28,7 @@ from tenure._options import (
 from tenure.cli.action import Action
 from tenure.cli.group.access import open_group
 from tenure.cli.output import duration, emit, emit_json
-from tenure.core.errors import UsageError
+from tenure.runtime.errors import UsageError
 
 if TYPE_CHECKING:
     from tenure.cluster.platform.env import RealEnv
@@ -83,7 +83,7 @@ def directory_of(args: argparse.Namespace, me: str) -> str:
 def disk_env() -> Iterator[RealEnv]:
     """Yield a ``RealEnv`` for file operations, and close it afterwards."""
     from tenure.cluster.platform.env import RealEnv
-    from tenure.core.runtime.env import new_loop
+    from tenure.runtime.env import new_loop
 
     loop = new_loop()
     env = RealEnv(loop)

@@ -10,7 +10,7 @@ import string
 from collections.abc import Callable
 from typing import Any, Final
 
-from tenure.core.errors import UsageError
+from tenure.runtime.errors import UsageError
 
 NameSource = str | Callable[..., str]
 

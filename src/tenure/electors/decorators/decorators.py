@@ -11,12 +11,12 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine
 from typing import Any, Literal, ParamSpec, Protocol, TypeAlias, TypeVar, overload
 
-from tenure.core.errors import UsageError
-from tenure.electors.blocking import LeaderElector
 from tenure.electors.decorators.call_names import NameSource
 from tenure.electors.decorators.wrappers import FailureMode, decorator
 from tenure.electors.results import RanWithoutLease, RunResult
-from tenure.electors.tasks import AsyncLeaderElector
+from tenure.electors.runs.blocking import LeaderElector
+from tenure.electors.runs.tasks import AsyncLeaderElector
+from tenure.runtime.errors import UsageError
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -9,16 +9,16 @@ from collections.abc import Callable, Iterator
 from typing import Any, Literal, get_args
 
 from tenure.core import arguments
-from tenure.core.errors import CoordinationError, UsageError
-from tenure.core.runtime import logs
 from tenure.electors import context
 from tenure.electors.callables import check_async, check_returned, check_sync, not_awaitable
 from tenure.electors.context import NoLease
 from tenure.electors.decorators.call_names import CallName, NameSource
 from tenure.electors.observers import RunReport
 from tenure.electors.results import RanWithoutLease, Skipped
-from tenure.electors.run import OUTAGE
-from tenure.electors.tasks import AsyncLeaderElector
+from tenure.electors.runs.run import OUTAGE
+from tenure.electors.runs.tasks import AsyncLeaderElector
+from tenure.runtime import logs
+from tenure.runtime.errors import CoordinationError, UsageError
 
 log = logs.Logger(__name__)
 

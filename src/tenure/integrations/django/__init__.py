@@ -20,17 +20,17 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mutabl
 from importlib import import_module
 from typing import Any, Final, TypeAlias, TypeVar, cast
 
-from tenure.core.errors import CoordinationError, UsageError
 from tenure.core.limits import RENEWED_LEASE_S
-from tenure.core.runtime.extras import extra
-from tenure.electors.blocking import LeaderElector
 from tenure.electors.options import ElectionOptions
 from tenure.electors.results import ActionFailed, LeaseLost, Skipped
+from tenure.electors.runs.blocking import LeaderElector
 from tenure.integrations._environment import Settings, check
 from tenure.integrations._threaded import ThreadedApplication
 from tenure.integrations._workers import caller
 from tenure.jobs.decorators import is_async
 from tenure.jobs.definition import Definition
+from tenure.runtime.errors import CoordinationError, UsageError
+from tenure.runtime.extras import extra
 
 with extra("django"):
     from asgiref.sync import ThreadSensitiveContext, sync_to_async

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Iterator
 from asgiref.sync import sync_to_async
 from django.db import Error, connections
 
-from tenure.core.errors import UsageError
+from tenure.runtime.errors import UsageError
 
 
 @contextlib.contextmanager

@@ -11,8 +11,8 @@ from urllib.parse import quote, urlencode
 from django.conf import settings
 from django.db import DEFAULT_DB_ALIAS, connections
 
-from tenure.core.errors import UsageError
 from tenure.integrations._environment import checked, target_of
+from tenure.runtime.errors import UsageError
 
 URL_HINT: Final = 'set CONNECT to the URL of a store instead of "database"'
 # Options for Django or psycopg, which libpq would reject.

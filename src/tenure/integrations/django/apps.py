@@ -12,9 +12,7 @@ from django.db.backends.base.base import NO_DB_ALIAS
 from django.db.backends.signals import connection_created
 from django.utils.module_loading import autodiscover_modules
 
-from tenure.core.errors import CoordinationError, UsageError
 from tenure.core.promises import may_lose_writes_unnoticed
-from tenure.core.runtime.steps import without_loop
 from tenure.integrations._environment import check, connect_as_configured, is_configured, target_of
 from tenure.integrations.django import _project
 from tenure.integrations.django._settings import in_tests, project_settings, url_of
@@ -22,6 +20,8 @@ from tenure.jobs.decorators import definition_of
 from tenure.jobs.storage import JobStorage
 from tenure.jobs.transactions.databases import database_of
 from tenure.jobs.transactions.outbox import reaches_store
+from tenure.runtime.errors import CoordinationError, UsageError
+from tenure.runtime.steps import without_loop
 
 STORE_TIMEOUT_S: Final = 5.0
 

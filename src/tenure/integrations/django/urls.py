@@ -15,8 +15,8 @@ from django.middleware.csrf import get_token
 from django.urls import NoReverseMatch, path, reverse
 from django.views.decorators.csrf import csrf_protect
 
-from tenure.core.errors import UsageError
 from tenure.integrations.django import coordinator
+from tenure.runtime.errors import UsageError
 from tenure.web import DashboardUser
 from tenure.web.hosted import HostedDashboard, HostRequest
 

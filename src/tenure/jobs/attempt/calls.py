@@ -10,15 +10,15 @@ from collections.abc import Sequence
 from typing import Any
 
 from tenure.electors.callables import check_returned
-from tenure.jobs import states
 from tenure.jobs.attempt.claim import ClaimLost, EndAttempt
 from tenure.jobs.attempt.handles import AsyncRun, Run, handle_of
 from tenure.jobs.attempt.invocation import Body, Invocation
 from tenure.jobs.attempt.steps import Steps, apply_resolutions, unreached
 from tenure.jobs.definition import Definition, check_arguments, signature_of
-from tenure.jobs.times import at
+from tenure.jobs.model import states
+from tenure.jobs.model.times import at
+from tenure.jobs.model.values import Item
 from tenure.jobs.transactions import uncommitted
-from tenure.jobs.values import Item
 
 
 async def job_function(invocation: Invocation) -> EndAttempt | None:

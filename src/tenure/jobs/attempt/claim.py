@@ -10,18 +10,18 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from tenure.core.errors import CoordinationError, LossReason, VersionConflictError, lost_error
-from tenure.core.lease import LeaseBase, release_all_soon
-from tenure.core.runtime.steps import without_loop
+from tenure.core.api.lease import LeaseBase, release_all_soon
 from tenure.electors.context import AnyLease
-from tenure.jobs import capacity, states
 from tenure.jobs.attempt.views import ViewState, verify_lease
 from tenure.jobs.definition import Definition
-from tenure.jobs.errors import NonRetryableError
-from tenure.jobs.records import LostPeriod, Owner, StoredRun
-from tenure.jobs.states import Transition
-from tenure.jobs.storage import JobStorage, key_of, run_lease_name
+from tenure.jobs.model import states
+from tenure.jobs.model.errors import NonRetryableError
+from tenure.jobs.model.records import LostPeriod, Owner, StoredRun
+from tenure.jobs.model.states import Transition
+from tenure.jobs.storage import JobStorage, capacity, key_of, run_lease_name
 from tenure.observe.jobs import JobCall
+from tenure.runtime.errors import CoordinationError, LossReason, VersionConflictError, lost_error
+from tenure.runtime.steps import without_loop
 
 # How long a worker waits for a run's leases before moving on to other work.
 LEASE_WAIT_S: Final = 1.0

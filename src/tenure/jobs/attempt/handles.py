@@ -6,12 +6,12 @@ from collections.abc import Awaitable, Callable, Coroutine
 from datetime import datetime
 from typing import Any, Generic, TypeVar
 
+from tenure.core.api.lease import AsyncLease, Lease
 from tenure.core.arguments import Seconds
-from tenure.core.lease import AsyncLease, Lease
-from tenure.core.runtime.steps import without_loop
 from tenure.jobs.attempt.steps import RetryOn, StepRequest, Steps
-from tenure.jobs.times import at
-from tenure.jobs.values import unpack
+from tenure.jobs.model.times import at
+from tenure.jobs.model.values import unpack
+from tenure.runtime.steps import without_loop
 
 T = TypeVar("T")
 L = TypeVar("L", Lease, AsyncLease)

@@ -11,13 +11,13 @@ import contextlib
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from tenure.core.errors import CoordinationError
-from tenure.core.lease import release_all_soon
+from tenure.core.api.lease import release_all_soon
 from tenure.electors.context import AnyLease
 from tenure.jobs.attempt.claim import Claim
 from tenure.jobs.definition import Definition
-from tenure.jobs.records import HANGING_MAX, StoredRun
+from tenure.jobs.model.records import HANGING_MAX, StoredRun
 from tenure.jobs.storage import keys
+from tenure.runtime.errors import CoordinationError
 
 # A run with too many hanging calls waits for as long as its last attempt is old, within these limits.
 RECHECK_S: Final = (1.0, 60.0)

@@ -15,21 +15,21 @@ from dataclasses import replace
 from types import FrameType, TracebackType
 from typing import Final
 
-from tenure.core.errors import LossReason
-from tenure.core.lease import AsyncLease
-from tenure.core.runtime.io_thread import on_io_thread
+from tenure.core.api.lease import AsyncLease
 from tenure.electors import context
 from tenure.electors.context import AnyLease
-from tenure.jobs import states
 from tenure.jobs.attempt.claim import Claim, ClaimLost, EndAttempt, check
 from tenure.jobs.attempt.limit_waits import LimitWaits
 from tenure.jobs.attempt.observation import Observation
 from tenure.jobs.attempt.views import AsyncLeaseView, LeaseView, Viewed, ViewedResource, ViewState
 from tenure.jobs.definition import NeverRan
-from tenure.jobs.errors import NonRetryableError, NotDone
-from tenure.jobs.logs import call_of
-from tenure.jobs.records import StoredRun, Work, describe, traceback_of
+from tenure.jobs.model import states
+from tenure.jobs.model.errors import NonRetryableError, NotDone
+from tenure.jobs.model.logs import call_of
+from tenure.jobs.model.records import StoredRun, Work, describe, traceback_of
 from tenure.observe.jobs import CallKind
+from tenure.runtime.errors import LossReason
+from tenure.runtime.io_thread import on_io_thread
 
 # Space reserved in a run's record for pending step calls, an error message, a traceback and the list of failed
 # attempts.

@@ -6,12 +6,12 @@ import contextlib
 import threading
 from collections.abc import Callable, Iterator
 
-from tenure.core.errors import NotLeaderError
-from tenure.core.lease import release_all_soon
-from tenure.core.runtime.waiters import while_blocked
+from tenure.core.api.lease import release_all_soon
 from tenure.electors.context import AnyLease
 from tenure.jobs.attempt.claim import ClaimLost
-from tenure.jobs.errors import NonRetryableError
+from tenure.jobs.model.errors import NonRetryableError
+from tenure.runtime.errors import NotLeaderError
+from tenure.runtime.waiters import while_blocked
 
 
 class LimitWaits:

@@ -14,17 +14,17 @@ from collections import deque
 from dataclasses import replace
 from typing import Any, Final, Literal
 
-from tenure.core.errors import Unavailable, VersionConflictError
-from tenure.jobs import capacity, incidents, states
 from tenure.jobs.attempt.calls import next_page
 from tenure.jobs.attempt.claim import EndAttempt
 from tenure.jobs.attempt.supervisor import CallSupervisor
-from tenure.jobs.codec import size_of
 from tenure.jobs.definition import Definition
-from tenure.jobs.records import Control, LoopProgress, RetryPause, StoredRun, Swept
-from tenure.jobs.storage import ID_MAX_CHARACTERS, key_of, keys, queues
+from tenure.jobs.model import incidents, states
+from tenure.jobs.model.codec import size_of
+from tenure.jobs.model.records import Control, LoopProgress, RetryPause, StoredRun, Swept
+from tenure.jobs.model.values import Item, as_item, item_text
+from tenure.jobs.storage import ID_MAX_CHARACTERS, capacity, key_of, keys, queues
 from tenure.jobs.sweep import SEEN_RESOLUTION, outcomes_since, retained_since
-from tenure.jobs.values import Item, as_item, item_text
+from tenure.runtime.errors import Unavailable, VersionConflictError
 
 # A batch should take about this long, because the loop notices a cancellation at the latest when it saves the next.
 BATCH_S: Final = 0.2

@@ -7,7 +7,7 @@ from functools import partial
 from types import FunctionType
 from typing import Final, NoReturn
 
-from tenure.jobs.errors import NonRetryableError
+from tenure.jobs.model.errors import NonRetryableError
 
 _BINARY_OPERATORS: Final = "add sub mul matmul truediv floordiv mod divmod pow lshift rshift and or xor"
 _SPECIAL_METHODS: Final = (

@@ -13,9 +13,9 @@ from contextlib import AbstractContextManager
 from types import FrameType
 from typing import Any, Final
 
-from tenure.core.runtime.env import boot_clock
-from tenure.core.runtime.steps import without_loop
-from tenure.core.runtime.threads import DaemonThread, call_user_code
+from tenure.runtime.env import boot_clock
+from tenure.runtime.steps import without_loop
+from tenure.runtime.threads import DaemonThread, call_user_code
 
 # How long to wait for a cancelled task to run its ``finally`` blocks, or for a thread to close its connections.
 UNWIND_S: Final = 1.0

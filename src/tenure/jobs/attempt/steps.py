@@ -16,24 +16,33 @@ from types import FrameType
 from typing import Any, Final, NamedTuple
 
 from tenure.core.arguments import flag, shown
-from tenure.core.errors import CoordinationError, UsageError
 from tenure.core.limits import RECORD_VALUE_MAX_BYTES
 from tenure.core.promises import may_lose_writes_unnoticed
-from tenure.core.runtime import logs
-from tenure.jobs import incidents, states
 from tenure.jobs.attempt.claim import ClaimLost, EndAttempt
 from tenure.jobs.attempt.invocation import RESERVED_BYTES, Invocation, add_frames
 from tenure.jobs.attempt.placeholder import MissingResult, refuse_if_captured
-from tenure.jobs.codec import encode
+from tenure.jobs.attempt.step_table import StepTransaction
 from tenure.jobs.definition import Definition, NeverRan, misfit, seconds, signature_of
-from tenure.jobs.errors import NotDone
-from tenure.jobs.records import FOREVER_S, RESULT_MAX_BYTES, Duplicate, Intent, Resolution, Step, StoredRun, describe
-from tenure.jobs.times import ms_of, run_id
+from tenure.jobs.model import incidents, states
+from tenure.jobs.model.codec import encode
+from tenure.jobs.model.errors import NotDone
+from tenure.jobs.model.records import (
+    FOREVER_S,
+    RESULT_MAX_BYTES,
+    Duplicate,
+    Intent,
+    Resolution,
+    Step,
+    StoredRun,
+    describe,
+)
+from tenure.jobs.model.times import ms_of, run_id
+from tenure.jobs.model.values import item_key, pack, unpack
 from tenure.jobs.transactions.databases import Database, database_of
-from tenure.jobs.transactions.step_table import StepTransaction
 from tenure.jobs.transactions.uncommitted import has_outer_transaction, uncommitted
-from tenure.jobs.values import item_key, pack, unpack
 from tenure.observe.jobs import log_fields
+from tenure.runtime import logs
+from tenure.runtime.errors import CoordinationError, UsageError
 
 log = logs.Logger(__name__)
 

@@ -8,16 +8,16 @@ import math
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final
 
-from tenure.core.errors import CoordinationError
-from tenure.core.runtime import logs
 from tenure.jobs.attempt import hanging
 from tenure.jobs.attempt.calls import error_handler
 from tenure.jobs.attempt.claim import Claim, ClaimLost, EndAttempt
 from tenure.jobs.attempt.invocation import Body, Invocation
 from tenure.jobs.attempt.runners import UNWIND_S, Runner, UserCall
-from tenure.jobs.logs import call_of
-from tenure.jobs.records import Work
+from tenure.jobs.model.logs import call_of
+from tenure.jobs.model.records import Work
 from tenure.observe.jobs import CallKind, JobFailure, log_fields, observers
+from tenure.runtime import logs
+from tenure.runtime.errors import CoordinationError
 
 log = logs.Logger(__name__)
 

@@ -10,12 +10,12 @@ from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from tenure.core import arguments
+from tenure.core.api.lease import AsyncLease, Lease, LeaseBase
 from tenure.core.backend import Backend
-from tenure.core.errors import LossReason
-from tenure.core.lease import AsyncLease, Lease, LeaseBase
 from tenure.core.lease_state import LeaseState, LostEvent
-from tenure.core.runtime.steps import without_loop
 from tenure.core.values import Extended, ExtendOutcome, NotHeld, Outcome
+from tenure.runtime.errors import LossReason
+from tenure.runtime.steps import without_loop
 
 
 class ViewState(LeaseState):

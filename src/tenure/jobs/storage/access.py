@@ -15,18 +15,18 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mappin
 from typing import Any, Final, TypeVar
 
 from tenure.core import arguments
+from tenure.core.api.coordinator import AnyCoordinator, BaseCoordinator
+from tenure.core.api.lease import AsyncLease
 from tenure.core.backend import Backend, Page, Write
-from tenure.core.coordinator import AnyCoordinator, BaseCoordinator
-from tenure.core.errors import CoordinationError, VersionConflictError
 from tenure.core.index import TAKE_MAX, WANTS_MAX, Indexed, Position, QueueSize, Taken, Want
-from tenure.core.lease import AsyncLease
-from tenure.core.runtime import logs
-from tenure.core.runtime.call_loop import Call
-from tenure.core.runtime.steps import settled
-from tenure.core.runtime.waiters import TaskWaiter
 from tenure.core.values import LeaseInfo, Record
 from tenure.electors.context import AnyLease
-from tenure.jobs.codec import S, Stored, Unreadable, decode, encode
+from tenure.jobs.model.codec import S, Stored, Unreadable, decode, encode
+from tenure.runtime import logs
+from tenure.runtime.call_loop import Call
+from tenure.runtime.errors import CoordinationError, VersionConflictError
+from tenure.runtime.steps import settled
+from tenure.runtime.waiters import TaskWaiter
 
 log = logs.Logger(__name__)
 T = TypeVar("T")

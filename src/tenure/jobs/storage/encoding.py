@@ -12,8 +12,8 @@ from typing import Final
 
 import tenure.jobs.storage.keys as keys
 from tenure.core.values import Record
-from tenure.jobs.codec import Unreadable, decode, encode
-from tenure.jobs.records import State, StoredRun
+from tenure.jobs.model.codec import Unreadable, decode, encode
+from tenure.jobs.model.records import State, StoredRun
 
 UnreadableRecords = list[tuple[str, Unreadable]]
 """Collects the records that a listing could not decode, as pairs of job name and error."""

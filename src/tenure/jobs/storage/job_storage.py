@@ -12,16 +12,15 @@ from weakref import WeakKeyDictionary
 
 import tenure.jobs.storage.keys as keys
 import tenure.jobs.storage.queues as queues
+from tenure.core.api.coordinator import run_steps
 from tenure.core.backend import Backend, Loss, Write
-from tenure.core.coordinator import run_steps
-from tenure.core.errors import CoordinationError, Unavailable, VersionConflictError
 from tenure.core.index import TAKE_MAX, Position
 from tenure.core.values import LeaseInfo, LeasePeriod
-from tenure.jobs import incidents, states
-from tenure.jobs.codec import S, Unreadable, decode
-from tenure.jobs.incidents import Incidents, incidents_of
-from tenure.jobs.logs import RecentFailures, log_transition
-from tenure.jobs.records import (
+from tenure.jobs.model import incidents, states
+from tenure.jobs.model.codec import S, Unreadable, decode
+from tenure.jobs.model.incidents import Incidents, incidents_of
+from tenure.jobs.model.logs import RecentFailures, log_transition
+from tenure.jobs.model.records import (
     HISTORY_LENGTH,
     Control,
     Cursor,
@@ -41,6 +40,7 @@ from tenure.jobs.storage.access import BackendAccess, RetryPredicate, readable
 from tenure.jobs.storage.encoding import UnreadableRecords, decode_run, encode_run, note_first_revision, readable_runs
 from tenure.jobs.storage.keys import NOTIFY, name_slot
 from tenure.jobs.storage.messages import Message
+from tenure.runtime.errors import CoordinationError, Unavailable, VersionConflictError
 
 NOTIFY_KEYS: Final = 64
 CANCELLING_KEPT: Final = 100

@@ -26,10 +26,10 @@ from hashlib import sha256
 from typing import Final
 
 from tenure.core import arguments
-from tenure.core.errors import UsageError
 from tenure.core.limits import JOB_REGISTRATIONS
-from tenure.jobs.records import Control, Cursor, JobHistory, Registration, RetryPause, StoredRun, Swept
-from tenure.jobs.values import item_text
+from tenure.jobs.model.records import Control, Cursor, JobHistory, Registration, RetryPause, StoredRun, Swept
+from tenure.jobs.model.values import item_text
+from tenure.runtime.errors import UsageError
 
 ID_MAX_CHARACTERS: Final = 255
 

@@ -19,8 +19,8 @@ from typing import Final, Literal
 
 import tenure.jobs.storage.keys as keys
 from tenure.core.index import NUMBER_MAX, WAKE_AHEAD_S, Position
-from tenure.jobs import states
-from tenure.jobs.records import StoredRun
+from tenure.jobs.model import states
+from tenure.jobs.model.records import StoredRun
 
 RunKind = Literal["run", "item"]
 Shelf = Literal["run", "scheduled", "id", "item", "identity", "retried", "example", "resolution"]

@@ -15,9 +15,9 @@ from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from importlib import import_module
 from typing import Any, Final, Literal, TypeVar
 
-from tenure.core.errors import UsageError
-from tenure.core.runtime.steps import settled
-from tenure.jobs.errors import NonRetryableError
+from tenure.jobs.model.errors import NonRetryableError
+from tenure.runtime.errors import UsageError
+from tenure.runtime.steps import settled
 
 T = TypeVar("T")
 Dialect = Literal["postgresql", "sqlite", "mysql"]

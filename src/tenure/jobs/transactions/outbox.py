@@ -13,11 +13,9 @@ from functools import partial
 from typing import Any, Final
 
 from tenure.core.backend import Outbox, OutboxRow
-from tenure.core.errors import UsageError
-from tenure.core.runtime.steps import without_loop
 from tenure.electors.context import AnyLease
-from tenure.jobs.codec import Unreadable, decode, encode
-from tenure.jobs.records import StoredRun
+from tenure.jobs.model.codec import Unreadable, decode, encode
+from tenure.jobs.model.records import StoredRun
 from tenure.jobs.storage import JobStorage, keys
 from tenure.jobs.transactions.databases import (
     Database,
@@ -28,6 +26,8 @@ from tenure.jobs.transactions.databases import (
     on_django_thread,
 )
 from tenure.jobs.transactions.uncommitted import django_connections, open_django_connections
+from tenure.runtime.errors import UsageError
+from tenure.runtime.steps import without_loop
 
 PAGE: Final = 100
 ROWS_PER_INSERT: Final = 1000

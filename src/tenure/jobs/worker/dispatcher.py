@@ -11,12 +11,10 @@ from collections.abc import Sequence
 from typing import Final
 from weakref import WeakKeyDictionary
 
+from tenure.core.api.coordinator import AsyncBaseCoordinator
 from tenure.core.backend import Backend
-from tenure.core.coordinator import AsyncBaseCoordinator
-from tenure.core.errors import CoordinationError
-from tenure.jobs import capacity
 from tenure.jobs.attempt.claim import Claim, Worker
-from tenure.jobs.storage import NOTIFY, JobStorage, Message
+from tenure.jobs.storage import NOTIFY, JobStorage, Message, capacity
 from tenure.jobs.transactions.outbox import OutboxMover
 from tenure.jobs.worker.cleaner import Cleaner
 from tenure.jobs.worker.membership import WorkerMembership, fingerprint_of
@@ -25,6 +23,7 @@ from tenure.jobs.worker.ring import Ring
 from tenure.jobs.worker.served import ServedJob
 from tenure.jobs.worker.service import Services
 from tenure.jobs.worker.taker import Feed, Taker
+from tenure.runtime.errors import CoordinationError
 
 # The poll interval while notifications work. Without them, it is ``POLL_FRACTION * promises.poll_interval``.
 POLL_S: Final = 5.0

@@ -6,16 +6,17 @@ import math
 
 from tenure.core.index import Want
 from tenure.core.limits import LEASE_MAX_MS
-from tenure.jobs import capacity, direct, sweep
+from tenure.jobs import sweep
 from tenure.jobs.attempt.claim import Worker, owner_of
+from tenure.jobs.attempt.rescue import rescue_all
 from tenure.jobs.attempt.runners import Runner
 from tenure.jobs.definition import Definition
-from tenure.jobs.records import WorkerRecord
-from tenure.jobs.rescue import rescue_all
-from tenure.jobs.storage import queues
-from tenure.jobs.ticker import register, tick
-from tenure.jobs.times import ms_of
-from tenure.jobs.turns import take_turn
+from tenure.jobs.execution import direct
+from tenure.jobs.execution.ticker import register, tick
+from tenure.jobs.execution.turns import take_turn
+from tenure.jobs.model.records import WorkerRecord
+from tenure.jobs.model.times import ms_of
+from tenure.jobs.storage import capacity, queues
 
 
 class InlineWorker:

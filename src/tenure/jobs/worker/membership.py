@@ -8,16 +8,16 @@ import zlib
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
-from tenure.core.errors import Unavailable
 from tenure.core.promises import may_lose_writes_unnoticed
-from tenure.core.runtime import logs
 from tenure.jobs import sweep
 from tenure.jobs.attempt.claim import Claim, Worker, owner_of
-from tenure.jobs.records import Registration, WorkerRecord
+from tenure.jobs.execution.ticker import register
+from tenure.jobs.model.records import Registration, WorkerRecord
 from tenure.jobs.storage import JobStorage
-from tenure.jobs.ticker import register
 from tenure.jobs.worker.served import ServedJob
 from tenure.jobs.worker.service import log_retry
+from tenure.runtime import logs
+from tenure.runtime.errors import Unavailable
 
 log = logs.Logger(__name__)
 

@@ -7,11 +7,11 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-from tenure.core.errors import VersionConflictError
-from tenure.jobs import states
 from tenure.jobs.attempt.claim import Claim, Worker
-from tenure.jobs.rescue import rescue_all
+from tenure.jobs.attempt.rescue import rescue_all
+from tenure.jobs.model import states
 from tenure.jobs.worker.service import Services
+from tenure.runtime.errors import VersionConflictError
 
 # How soon to try again when a dead worker's transaction still holds the lease of a run.
 AGAIN_S: Final = 0.5

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from typing import Final
 
 from tenure.jobs.definition import Definition
-from tenure.jobs.ticker import Tick
-from tenure.jobs.times import Plan, ms_of
+from tenure.jobs.execution.ticker import Tick
+from tenure.jobs.model.times import Plan, ms_of
 from tenure.jobs.worker.taker import next_backoff
 
 # One worker checks each scheduled time at once. To avoid contention, the others wait for a time in this range.

@@ -8,10 +8,10 @@ import math
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, TypeVar
 
-from tenure.core.errors import CoordinationError
-from tenure.core.runtime import logs
-from tenure.core.runtime.env import Timer
 from tenure.jobs.storage import JobStorage
+from tenure.runtime import logs
+from tenure.runtime.env import Timer
+from tenure.runtime.errors import CoordinationError
 
 log = logs.Logger(__name__)
 T = TypeVar("T")

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import urllib3
 
-from tenure.core.errors import Unavailable, UsageError
+from tenure.runtime.errors import Unavailable, UsageError
 from tenure.stores.connections import Connections, timeout_per_host
 
 

@@ -8,8 +8,8 @@ from collections.abc import Iterable, Iterator
 from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
-from tenure.core.errors import AuthenticationError, Unavailable, UsageError
-from tenure.core.runtime.extras import extra
+from tenure.runtime.errors import AuthenticationError, Unavailable, UsageError
+from tenure.runtime.extras import extra
 from tenure.stores.connections import timeout_per_host
 
 with extra("redis"):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 from urllib.parse import parse_qsl, unquote
 
-from tenure.core.errors import UsageError
+from tenure.runtime.errors import UsageError
 
 
 class Parts(NamedTuple):

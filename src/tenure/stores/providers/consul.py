@@ -9,9 +9,9 @@ import os
 from typing import Any, Final
 from urllib.parse import quote, urlencode
 
-from tenure.core.errors import AuthenticationError, Unavailable, UsageError
 from tenure.core.promises import Promises
-from tenure.core.runtime.extras import extra
+from tenure.runtime.errors import AuthenticationError, Unavailable, UsageError
+from tenure.runtime.extras import extra
 from tenure.stores.providers._urls import parts
 from tenure.stores.store import Document, Seen, Store
 

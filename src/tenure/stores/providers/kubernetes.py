@@ -14,10 +14,10 @@ import time
 from typing import Any, Final
 from urllib.parse import urlencode
 
-from tenure.core.errors import AuthenticationError, Unavailable, UsageError
 from tenure.core.promises import Promises
-from tenure.core.runtime.extras import extra
-from tenure.core.runtime.threads import call_user_code
+from tenure.runtime.errors import AuthenticationError, Unavailable, UsageError
+from tenure.runtime.extras import extra
+from tenure.runtime.threads import call_user_code
 from tenure.stores.providers._urls import parts
 from tenure.stores.store import Document, Seen, Store
 

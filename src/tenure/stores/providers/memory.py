@@ -10,10 +10,10 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from tenure.core.errors import UsageError
 from tenure.core.index import QueueSize, Want
 from tenure.core.promises import Promises
-from tenure.core.runtime.forks import this_process
+from tenure.runtime.errors import UsageError
+from tenure.runtime.forks import this_process
 from tenure.stores.index import MemoryIndex, MemoryWaitingLists
 from tenure.stores.store import WAITING_LIST, Document, Listed, Reserved, Seen, Store
 

@@ -9,9 +9,9 @@ import contextlib
 from collections.abc import Iterator
 from typing import Any, Final
 
-from tenure.core.errors import AuthenticationError, Unavailable, UsageError
 from tenure.core.promises import Promises
-from tenure.core.runtime.extras import extra
+from tenure.runtime.errors import AuthenticationError, Unavailable, UsageError
+from tenure.runtime.extras import extra
 from tenure.stores.store import Document, Seen, Store
 
 with extra("mongodb"):

@@ -12,10 +12,10 @@ from collections.abc import Iterator, Sequence
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-from tenure.core.errors import AuthenticationError, UsageError
 from tenure.core.index import RESERVATION_S, QueueSize, Want
 from tenure.core.promises import Promises
-from tenure.core.runtime.extras import extra
+from tenure.runtime.errors import AuthenticationError, UsageError
+from tenure.runtime.extras import extra
 from tenure.stores.connections import Connections
 from tenure.stores.index import IndexEntry, first_due
 from tenure.stores.providers._urls import parts

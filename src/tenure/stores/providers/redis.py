@@ -15,11 +15,11 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, cast
 
-from tenure.core.errors import AuthenticationError, CoordinationError, Unavailable, UsageError
 from tenure.core.index import WAITING_S, QueueSize, Want
 from tenure.core.limits import FIRST_PAGE
 from tenure.core.promises import Promises
-from tenure.core.runtime.extras import extra
+from tenure.runtime.errors import AuthenticationError, CoordinationError, Unavailable, UsageError
+from tenure.runtime.extras import extra
 from tenure.stores.connections import Connections
 from tenure.stores.index import TICKS_PER_S
 from tenure.stores.providers._redis_script import DIGEST, SCRIPT

@@ -15,9 +15,9 @@ from collections.abc import Iterator, Sequence
 from typing import Any, Final
 from urllib.parse import unquote
 
-from tenure.core.errors import UsageError
 from tenure.core.index import RESERVATION_S, QueueSize, Want
 from tenure.core.promises import Promises
+from tenure.runtime.errors import UsageError
 from tenure.stores.index import IndexEntry, first_due
 from tenure.stores.store import Document, Listed, Reserved, Seen, Store
 

@@ -15,10 +15,10 @@ import logging
 from collections.abc import Iterator
 from typing import Any, Final
 
-from tenure.core.errors import AuthenticationError, Unavailable, UsageError
 from tenure.core.promises import Promises
-from tenure.core.runtime.extras import extra
-from tenure.core.runtime.threads import DaemonThread
+from tenure.runtime.errors import AuthenticationError, Unavailable, UsageError
+from tenure.runtime.extras import extra
+from tenure.runtime.threads import DaemonThread
 from tenure.stores.connections import Connections
 from tenure.stores.providers._urls import parts
 from tenure.stores.store import Document, Seen, Store

@@ -18,8 +18,8 @@ from urllib.parse import quote, unquote
 
 from tenure.core.backend import Loss
 from tenure.core.codec import MALFORMED, NOT_STORED, Codec
-from tenure.core.errors import ProtocolError
 from tenure.core.values import EventKind
+from tenure.runtime.errors import ProtocolError
 from tenure.stores.store import Durability
 
 FORMAT: Final = 2

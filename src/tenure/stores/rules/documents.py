@@ -9,9 +9,9 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Generic, NamedTuple, Protocol, TypeVar
 
-from tenure.core.errors import Unavailable
 from tenure.core.index import Position, Want
 from tenure.core.limits import CLOCK_DRIFT
+from tenure.runtime.errors import Unavailable
 from tenure.stores.rules.bodies import B, Body, NameBody, PriorityBody, RecordBody, Stamp, copy, decode, encode
 from tenure.stores.rules.contention import BUSY_STREAK, GAP_S, PAUSE_MAX_S, PRIORITY, TICK_S, Race
 from tenure.stores.rules.evidence import WriteLog

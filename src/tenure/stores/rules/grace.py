@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Literal
 
 from tenure.core.backend import Loss
-from tenure.core.errors import UsageError
+from tenure.runtime.errors import UsageError
 from tenure.stores.rules import losses
 from tenure.stores.rules.bodies import Cause, RootBody
 from tenure.stores.rules.documents import ROOT, Changed, Documents, Draft, refused

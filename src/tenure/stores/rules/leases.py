@@ -8,9 +8,9 @@ from typing import Any, Final, NamedTuple
 
 from tenure.core.arguments import AcquireSpec
 from tenure.core.codec import keep_unknown
-from tenure.core.errors import LossReason
 from tenure.core.lease_state import RENEW_AT, local_deadline
 from tenure.core.values import Outcome
+from tenure.runtime.errors import LossReason
 from tenure.stores.rules import waiters
 from tenure.stores.rules.bodies import NameBody, RecordBody, Stamp, StoredEvent, StoredHolder
 from tenure.stores.rules.documents import WAKE_ALL, Changed, Documents, Draft

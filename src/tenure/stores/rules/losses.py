@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Final
 
 from tenure.core.backend import Loss, with_loss
-from tenure.core.errors import ProtocolError
+from tenure.runtime.errors import ProtocolError
 from tenure.stores.rules.bodies import PossibleLoss, RecordBody, RootBody, Trust, decode
 from tenure.stores.rules.documents import NUMBERS_PER_S
 from tenure.stores.rules.evidence import Confirmed, Evidence

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from typing import Final, Literal, TypeVar
 
 from tenure.core.arguments import read_metadata
-from tenure.core.errors import ProtocolError, Unavailable
 from tenure.core.values import EventKind, version_in
+from tenure.runtime.errors import ProtocolError, Unavailable
 from tenure.stores.rules.bodies import (
     FormerHolder,
     NameBody,

@@ -18,9 +18,9 @@ import base64
 from dataclasses import dataclass
 from typing import Final
 
-from tenure.core.errors import Indeterminate, fenced_error, version_error
 from tenure.core.index import Position
 from tenure.core.values import Record
+from tenure.runtime.errors import Indeterminate, fenced_error, version_error
 from tenure.stores.rules.bodies import RecordBody, StoredPosition, Unsettled, copy, decode
 from tenure.stores.rules.contention import Race
 from tenure.stores.rules.documents import CLOCK_READING_MAX_AGE_S, Documents, Draft

@@ -5,8 +5,8 @@ from __future__ import annotations
 import contextlib
 from typing import Any, Final
 
-from tenure.core.errors import ProtocolError
 from tenure.core.index import TAKE_MAX
+from tenure.runtime.errors import ProtocolError
 from tenure.stores.rules.bodies import Body, NameBody, PriorityBody, RecordBody, decode
 from tenure.stores.rules.contention import PRIORITY
 from tenure.stores.rules.documents import TOMBSTONES, Documents, Draft

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from tenure.electors import cancellation as _cancellation
+from tenure.electors.runs import cancellation as _cancellation
 from tests.simulation.mutant import Patch, replaced
 
 

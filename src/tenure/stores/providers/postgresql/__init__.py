@@ -15,11 +15,11 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
-from tenure.core.errors import AuthenticationError, Unavailable, UsageError
 from tenure.core.index import WAITING_S, QueueSize, Want
 from tenure.core.limits import FIRST_PAGE
 from tenure.core.promises import Promises
-from tenure.core.runtime import logs
+from tenure.runtime import logs
+from tenure.runtime.errors import AuthenticationError, Unavailable, UsageError
 from tenure.stores.connections import Connections, timeout_per_host
 from tenure.stores.providers.postgresql import epoch, schema, settings, take
 from tenure.stores.providers.postgresql.batch import RequestBatch

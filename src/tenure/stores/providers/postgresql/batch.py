@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from tenure.core.errors import Unavailable
+from tenure.runtime.errors import Unavailable
 from tenure.stores.store import Answer, Read, Seen, Swap
 
 RECORD: Final = b"\x1e"

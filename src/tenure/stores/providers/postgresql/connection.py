@@ -14,9 +14,9 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 from urllib.parse import quote, unquote
 
-from tenure.core.errors import AuthenticationError, Unavailable, UsageError
-from tenure.core.runtime.extras import extra
-from tenure.core.runtime.threads import DaemonThread
+from tenure.runtime.errors import AuthenticationError, Unavailable, UsageError
+from tenure.runtime.extras import extra
+from tenure.runtime.threads import DaemonThread
 
 with extra("postgresql"):
     import psycopg

@@ -7,8 +7,8 @@ import re
 from collections.abc import Set
 from typing import Final
 
-from tenure.core.errors import Unavailable
 from tenure.core.promises import POOLER_WARNING, Promises
+from tenure.runtime.errors import Unavailable
 from tenure.stores.store import Durability
 
 # An unprivileged role sees only the process id and application name in pg_stat_replication, so other views are used to

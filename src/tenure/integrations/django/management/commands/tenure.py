@@ -7,8 +7,8 @@ from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
-from tenure.core.errors import CoordinationError
 from tenure.integrations.django import _project
+from tenure.runtime.errors import CoordinationError
 
 
 class Command(BaseCommand):

@@ -1,0 +1,1 @@
+"""What applications use of a backend: the coordinator, and its leases, records and watches."""

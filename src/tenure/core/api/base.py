@@ -1,0 +1,213 @@
+"""Base classes that route a coordinator's methods to the backend of the current process.
+
+They allow each method to be written once and used for both the blocking and the asyncio API.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import weakref
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from typing import Any, Concatenate, ParamSpec, TypeVar
+
+from tenure.core.backend import Backend, Page, Steps
+from tenure.runtime.call_loop import Call
+from tenure.runtime.env import boot_clock, default_node_id
+from tenure.runtime.errors import UsageError, closed_error
+from tenure.runtime.forks import PerProcess
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class Backends:
+    """Gives each process that uses a coordinator its own backend.
+
+    Args:
+        first: the current process's backend, or None to open one on first use, so that a server can fork before any
+            thread has started.
+        open_backend: opens a backend for a process that has none. If None, the coordinator cannot be used after a fork.
+        node_id: the node id that ``open_backend`` uses.
+    """
+
+    def __init__(self, first: Backend | None, open_backend: Callable[[], Backend] | None, node_id: str | None) -> None:
+        self._open_backend = open_backend
+        self._node_id = node_id
+        self._closed = False
+        self.clock = boot_clock if first is None else first.loop.clock
+        self._first_rollout_ready = None if first is None else first.rollout_ready
+        # A bound method would create a reference cycle, which would keep an unreferenced coordinator open until the
+        # garbage collector runs.
+        self._per_process = PerProcess(functools.partial(Backends._open, weakref.proxy(self)))
+        if first is not None:
+            self._per_process.set(first)
+        self.get = self._per_process.get
+
+    def _open(self) -> Backend:
+        self.check_open("the call")
+        assert self._open_backend is not None
+        return self._open_backend()
+
+    @property
+    def node_id(self) -> str:
+        backend = self._per_process.peek()
+        return (self._node_id or default_node_id()) if backend is None else backend.node_id.decode("utf-8", "replace")
+
+    @property
+    def closed(self) -> bool:
+        backend = self._per_process.peek()
+        return self._closed if backend is None else backend.loop.closing
+
+    def rollout_ready(self) -> bool:
+        try:
+            ask = self.get().rollout_ready
+        except Exception:
+            # This process has no backend, but it may have been forked from one with a node.
+            ask = self._first_rollout_ready
+        return ask is None or ask()
+
+    def check_open(self, about: str) -> None:
+        """Raise UsageError if the coordinator is closed or cannot be used in this process."""
+        if self.closed:
+            raise closed_error(about)
+        if self._open_backend is None and self._per_process.peek() is None:
+            raise UsageError(
+                f"{about}: a local coordinator keeps its leases in memory, so a forked child cannot use it",
+                "to share leases between processes, use tenure.connect or tenure.join",
+            )
+
+    def close(self) -> Backend | None:
+        """Prevent new backends from being opened, and return this process's backend for the caller to close."""
+        with self._per_process.lock:
+            self._closed = True
+            return self._per_process.peek()
+
+    def announce_close(self) -> None:
+        """Tell this process's backend, if it has one, that the application has started to shut down."""
+        if (backend := self._per_process.peek()) is not None:
+            backend.shutdown.announce()
+
+    def switch_to(self, backend: Backend) -> Backend | None:
+        """Use ``backend`` for this process's further calls. Returns the one before, for the caller to close."""
+        with self._per_process.lock:
+            before = self._per_process.peek()
+            self._per_process.set(backend)
+            return before
+
+    def reopen(self) -> None:
+        """Undo ``close``, so that the next call opens a new backend."""
+        with self._per_process.lock:
+            self._per_process.forget()
+            self._closed = False
+
+    @contextlib.contextmanager
+    def redirected_to(self, other: Backends) -> Iterator[None]:
+        """Temporarily route all calls except ``close`` to another coordinator's backend.
+
+        The test helper ``JobDriver`` uses this to run an application's jobs on its own coordinator.
+        """
+        own = self.get, self.clock
+        self.get, self.clock = other.get, other.clock
+        try:
+            yield
+        finally:
+            self.get, self.clock = own
+
+
+class ApiBase:
+    def __init__(self, backends: Backends) -> None:
+        self._backends = backends
+
+    @property
+    def _backend(self) -> Backend:
+        return self._backends.get()
+
+    def _open(self, about: str, timeout: object) -> tuple[Backend, float]:
+        """Return the backend and the timeout in seconds. Raises UsageError if closed or if the timeout is invalid."""
+        backend = self._backends.get()
+        if backend.loop.closing:
+            raise closed_error(about)
+        return backend, backend.timeout(timeout)
+
+
+class BlockingApi(ApiBase):
+    """Base class of the blocking API. Methods must return the result of ``_run``, ``_run_steps`` or ``_list``."""
+
+    def _run(self, call: Call[T]) -> T:
+        return self._backend.run(call)
+
+    def _run_steps(self, steps: Steps[T]) -> T:
+        advance: Callable[[], Call[Any]] = functools.partial(next, steps)
+        while True:
+            try:
+                call = advance()
+            except StopIteration as end:
+                value: T = end.value
+                return value
+            try:
+                advance = functools.partial(steps.send, self._backend.run(call))
+            except Exception as error:
+                advance = functools.partial(steps.throw, error)
+
+    def _list(self, page_at: Callable[[Any], Call[Page[T]]], shown: Callable[[T], bool] | None = None) -> Iterator[T]:
+        cursor = None
+        while True:
+            self._backends.check_open("the listing")
+            items, cursor = self._backend.run(page_at(cursor))
+            yield from filter(shown, items)
+            if cursor is None:
+                return
+
+
+class AsyncApi(ApiBase):
+    """Base class of the asyncio API. It reuses blocking methods through ``async_method`` and ``async_listing``."""
+
+    async def _run(self, call: Call[T]) -> T:
+        return await self._backend.run_async(call)
+
+    async def _run_steps(self, steps: Steps[T]) -> T:
+        advance: Callable[[], Call[Any]] = functools.partial(next, steps)
+        while True:
+            try:
+                call = advance()
+            except StopIteration as end:
+                value: T = end.value
+                return value
+            try:
+                advance = functools.partial(steps.send, await self._backend.run_async(call))
+            except Exception as error:
+                advance = functools.partial(steps.throw, error)
+
+    async def _list(
+        self, page_at: Callable[[Any], Call[Page[T]]], shown: Callable[[T], bool] | None = None
+    ) -> AsyncIterator[T]:
+        cursor = None
+        while True:
+            self._backends.check_open("the listing")
+            items, cursor = await self._backend.run_async(page_at(cursor))
+            for item in filter(shown, items):
+                yield item
+            if cursor is None:
+                return
+
+
+def async_method(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]:
+    """Reuse a blocking method as a coroutine method of an ``AsyncApi``, whose ``_run`` is awaitable."""
+
+    @functools.wraps(method)
+    async def wrapper(self: AsyncApi, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        pending: Any = method(self, *args, **kwargs)
+        value: T = await pending
+        return value
+
+    return wrapper
+
+
+def async_listing(
+    method: Callable[Concatenate[Any, P], Iterator[T]],
+) -> Callable[Concatenate[Any, P], AsyncIterator[T]]:
+    """Reuse a listing method on an ``AsyncApi``, where it returns an async iterator. Only its type changes."""
+    untyped: Any = method
+    listing: Callable[Concatenate[Any, P], AsyncIterator[T]] = untyped
+    return listing

@@ -1,0 +1,1 @@
+"""Long-running leadership: latches and ``leader``."""

@@ -1,0 +1,1 @@
+"""What processes publish about their elections, and how operators read it."""

@@ -1,0 +1,567 @@
+"""Publishes the elections of this process, and notices requests to step down.
+
+Latches and supervisors report through a ``Participation``, and electors through ``ElectorUses``. Neither waits or
+raises. Each backend has one ``Presence``, which writes the process's report from the backend's I/O thread.
+
+A process creates its report only after it has moved the reports of ended processes into the past, and one that closes
+before then adds to the past directly. So reports cannot pile up, however briefly processes live.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import weakref
+from collections.abc import Callable, Generator
+from functools import partial
+from itertools import chain
+from typing import Any, Final, TypeVar
+
+from tenure.core import arguments
+from tenure.core.api.coordinator import AnyCoordinator
+from tenure.core.backend import Backend, Write
+from tenure.core.values import Outcome
+from tenure.electors.context import AnyLease
+from tenure.electors.options import ElectionOptions
+from tenure.electors.reports import records as reports
+from tenure.electors.reports.records import ElectionEntry, Failures, Heading, Kind, Term, TermEnd
+from tenure.runtime import logs
+from tenure.runtime.call_loop import Call, CallLoop
+from tenure.runtime.env import Timer
+from tenure.runtime.errors import CoordinationError, VersionConflictError
+
+log = logs.Logger(__name__)
+
+# After ``WRITE_BURST`` writes in quick succession, changes are published once in ``WRITE_GAP_S``.
+WRITE_GAP_S: Final = 1.0
+WRITE_BURST: Final = 3
+# Elector names are published this long after their use, so that the number of runs does not affect the requests.
+ELECTOR_DELAY_S: Final = 10.0
+RETRY_S: Final = 2.0
+# How long a closing coordinator waits for the backend to accept the last write. A known outage skips it.
+LAST_WRITE_S: Final = 0.3
+STEP_DOWN_POLL_S: Final = 2.0
+TIDY_EVERY_S: Final = 600.0
+TIDY_REPORTS_MAX: Final = 8
+# Smaller changes of the difference to the backend's clock are ignored, so that an event keeps its published time.
+OFFSET_TOLERANCE_S: Final = 0.5
+
+T = TypeVar("T")
+# Like ``Steps``, but it yields None to let the I/O thread do other work.
+Work = Generator[Call[Any] | None, Any, T]
+OnStepDown = Callable[[float], object]
+
+
+class _Driver:
+    """Runs one ``Work`` at a time on the I/O thread, as the ``Waiter`` of its calls."""
+
+    reads = False
+
+    def __init__(self, loop: CallLoop) -> None:
+        self._loop = loop
+        self._work: Work[None] | None = None
+        self._call: Any = None
+
+    @property
+    def busy(self) -> bool:
+        return self._work is not None
+
+    def start(self, work: Work[None]) -> None:
+        self._work = work
+        self._advance(None, None)
+
+    def cancel(self) -> None:
+        """Abandon the work for good."""
+        call, self._work, self._call = self._call, None, None
+        if call is not None:
+            call.give_up()
+
+    def finish(self, value: Any, error: BaseException | None = None) -> bool:
+        self._loop.run_or_post(self._advance, value, error)
+        return True
+
+    def _advance(self, value: Any, error: BaseException | None) -> None:
+        self._call = None
+        while self._work is not None and not self._loop.stopped:
+            try:
+                call: Any = self._work.send(value) if error is None else self._work.throw(error)
+            except StopIteration:
+                break
+            except Exception:
+                log.exception("election.publish_crashed")
+                break
+            # A closing coordinator stops as soon as no call is in flight, so the last write must not pause.
+            if call is not None:
+                self._call, call.waiter, call.background = call, self, not self._loop.closing
+                call.begin()
+                return
+            if not self._loop.closing:
+                self._loop.wake_soon(lambda: self._advance(None, None))
+                return
+            value = error = None
+        self._work = None
+
+
+class _Seat:
+    """The participants of one election in this process that share a node id. Times are on the local clock."""
+
+    def __init__(self, entry: ElectionEntry) -> None:
+        self.entry = entry
+        self._failed_terms: set[int] = set()
+        # For a supervisor, the failures of each key, and the time at which they stop counting.
+        self.keys: dict[str, tuple[Failures, float]] = {}
+
+    def update(self, **fields: Any) -> None:
+        self.entry = self.entry._replace(**fields)
+
+    def join(self, now: float, described: ElectionEntry) -> None:
+        entry = self.entry
+        self.update(
+            active=entry.active + 1,
+            joined=entry.joined if entry.active else now,
+            max_leaders=described.max_leaders,
+            lease_time=described.lease_time,
+            strategy=described.strategy,
+        )
+
+    def leave(self, now: float, orderly: bool) -> None:
+        self.update(at=now, active=self.entry.active - 1, **{"closed" if orderly else "died": now})
+
+    def close(self, now: float) -> None:
+        for term in self.entry.terms:
+            self.end_term(now, term.token, "planned")
+        self.update(at=now, active=0, closed=now)
+
+    def begin_term(self, now: float, token: int, slot: int, node_id: str, choice: str) -> None:
+        terms = (*self.entry.terms, Term(token, slot, self.entry.joined, now))
+        self.update(terms=terms[-reports.TERMS_KEPT :], node_id=node_id, choice=choice, obstacle="")
+
+    def end_term(self, now: float, token: int, end: TermEnd) -> None:
+        terms = list(self.entry.terms)
+        for index, term in enumerate(terms):
+            if term.token == token and not term.end:
+                terms[index] = term._replace(ended=now, end=end)
+                if end == "planned":
+                    self._worked(term)
+        self.update(terms=tuple(terms))
+
+    def fail(self, now: float, message: str) -> None:
+        entry = self.current(now)
+        self._failed_terms = {term.token for term in entry.terms if not term.end}
+        # A function that ran steadily before it failed has ended the series of failures before it.
+        self.update(failures=reports.with_failure(entry.failures, entry.worked, entry.node_id, message, now))
+
+    def block(self, now: float, message: str) -> None:
+        self.update(obstacle=message)
+
+    def fail_key(self, now: float, key: str, message: str, again_in_s: float) -> None:
+        before, until = self.keys.get(key, (None, now))
+        failures = reports.with_failure(before if now < until else None, 0.0, self.entry.node_id, message, now)
+        self.keys[key] = failures, now + again_in_s + reports.STEADY_S
+        self.update(failures=failures)
+
+    def clear_key(self, now: float, key: str) -> None:
+        self.keys.pop(key, None)
+
+    def current(self, now: float) -> ElectionEntry:
+        """Return the entry, after taking into account the time that has passed without a failure."""
+        for term in self.entry.terms:
+            if not term.end and now - term.began >= reports.STEADY_S:
+                self._worked(term)
+        if self.entry.kind == "supervisor" and self.entry.failures is not None:
+            self.keys = {key: each for key, each in self.keys.items() if now < each[1]}
+            failing = [failures for failures, _ in self.keys.values()]
+            worst = max(failing, key=lambda each: each.total, default=self.entry.failures)
+            self.update(failures=worst, worked=0.0 if failing else worst.times[-1])
+        return self.entry
+
+    def _worked(self, term: Term) -> None:
+        if term.token not in self._failed_terms:
+            self.update(worked=max(self.entry.worked, term.began))
+
+
+class Presence:
+    """The report of one backend in one process. Only ``post`` and ``use`` may be called from other threads."""
+
+    def __init__(self, backend: Backend) -> None:
+        # A strong reference from a timer would keep an unreferenced coordinator open.
+        self._backend = weakref.ref(backend)
+        self.loop = backend.loop
+        self._key = reports.PROCESSES + self.loop.entropy(8).hex().encode()
+        self._seats: dict[tuple[str, str, str], _Seat] = {}
+        self._trim_at = 2 * reports.ENDED_LATCHES_KEPT
+        self.uses: dict[str, ElectionEntry] = {}
+        self._uses_changed = False
+        self._changed = False
+        self._writer = _Driver(self.loop)
+        self._timer: Timer | None = None
+        self._due = float("inf")
+        self._next_write = float("-inf")
+        self._next_tidy = float("-inf")
+        self._has_record = False
+        self._failing = False
+        self._offset = float("inf")
+        self._written_at = float("-inf")
+        self._epoch = 0
+        self._granting = 0.0
+        self._leading: dict[tuple[str, int], OnStepDown] = {}
+        self._poller = _Driver(self.loop)
+        self._poll_timer: Timer | None = None
+
+    def post(self, work: Callable[..., object], *args: object) -> None:
+        if not (self.loop.forked or self.loop.closing):
+            self.loop.post(self._apply, work, args)
+
+    def use(self, entry: ElectionEntry) -> None:
+        """Record the use of an elector name. This wakes the I/O thread only once for each write."""
+        uses = self.uses
+        uses[entry.name] = entry
+        if len(uses) > 2 * reports.ELECTOR_NAMES_KEPT:
+            all_uses = uses.copy()
+            for name in all_uses.keys() - {each.name for each in reports.worth_keeping(all_uses.values())}:
+                uses.pop(name, None)
+        if not self._uses_changed:
+            self._uses_changed = True
+            self.post(self._publish_in, ELECTOR_DELAY_S)
+
+    # The remaining methods run on the I/O thread.
+
+    def _apply(self, work: Callable[..., object], args: tuple[object, ...]) -> None:
+        if not self.loop.closing:
+            self.loop.open_calls[self] = None
+            work(*args)
+
+    def change(self, described: ElectionEntry, method: Callable[..., object], *args: object) -> None:
+        """Call a method of the seat that ``described`` identifies, and publish the result."""
+        key = described.name, described.kind, described.node_id
+        seat = self._seats.get(key) or self._seats.setdefault(key, _Seat(described))
+        method(seat, self.loop.clock(), *args)
+        if len(self._seats) > self._trim_at:
+            kept = set(map(id, reports.worth_keeping(each.entry for each in self._seats.values())))
+            self._seats = {key: each for key, each in self._seats.items() if id(each.entry) in kept}
+            self._trim_at = len(self._seats) + reports.ENDED_LATCHES_KEPT
+        self._changed = True
+        self._publish_in(0.0)
+
+    def _publish_in(self, delay_s: float) -> None:
+        now = self.loop.clock()
+        due = max(now + delay_s, self._next_write)
+        if self._writer.busy or due >= self._due:
+            return
+        if self._timer is not None:
+            self._timer.cancel()
+        self._due = due
+        if due > now:
+            self._timer = self.loop.call_later(due - now, self._begin_write)
+        else:
+            self.loop.wake_soon(self._begin_write)
+
+    def _begin_write(self) -> None:
+        self._timer, self._due = None, float("inf")
+        if (backend := self._backend()) is not None and not self.loop.closing:
+            self._writer.start(self._publish(backend))
+
+    def _publish(self, backend: Backend) -> Work[None]:
+        loop = self.loop
+        try:
+            yield from self._write(backend)
+            self._failing = False
+            self._next_write = max(self._next_write, loop.clock() - (WRITE_BURST - 1) * WRITE_GAP_S) + WRITE_GAP_S
+        except CoordinationError as error:
+            log.debug("election.publish_failed error=%s", error)
+            self._failing = self._changed = True
+            self._granting, self._next_write = 0.0, loop.clock() + RETRY_S
+        loop.wake_soon(self._plan_next)
+
+    def _plan_next(self) -> None:
+        if self._changed:
+            self._publish_in(0.0)
+        if self._uses_changed:
+            self._publish_in(ELECTOR_DELAY_S)
+        if self._is_active():
+            self._publish_in(reports.HEARTBEAT_S)
+
+    def _is_active(self) -> bool:
+        return any(seat.entry.active for seat in self._seats.values())
+
+    def _write(self, backend: Backend) -> Work[None]:
+        clock = self.loop.clock
+        if clock() >= self._next_tidy:
+            more = yield from self._tidy(backend)
+            self._next_tidy = clock() + (reports.HEARTBEAT_S if more else TIDY_EVERY_S)
+        if self._epoch != backend.epoch_changes() or clock() - self._written_at > reports.SILENT_S:
+            self._epoch, self._granting = backend.epoch_changes(), 0.0
+        if not self._granting and self._is_active() and (yield backend.ready(backend.timeout_s)):
+            self._granting = clock()
+        yield from self._write_report(backend, backend.timeout_s)
+        self._written_at = clock()
+        yield from self._read_clock(backend, backend.timeout_s)
+
+    def _read_clock(self, backend: Backend, timeout_s: float) -> Work[float]:
+        now = yield from reports.backend_time(backend, timeout_s)
+        if abs(now - self.loop.clock() - self._offset) > OFFSET_TOLERANCE_S:
+            self._offset = now - self.loop.clock()
+        return now
+
+    def _entries(self) -> Work[list[ElectionEntry]]:
+        self._changed = self._uses_changed = False
+        now, entries = self.loop.clock(), []
+        for number, seat in enumerate(list(self._seats.values()), 1):
+            entries.append(reports.shifted(seat.current(now), self._offset))
+            if not number % reports.ENTRIES_PER_TURN:
+                yield None
+        return [*entries, *(reports.shifted(each, self._offset) for each in self.uses.copy().values())]
+
+    def _write_report(self, backend: Backend, timeout_s: float) -> Work[None]:
+        entries = reports.worth_keeping((yield from self._entries()))
+        at, granting = self.loop.clock() + self._offset, self._granting and self._granting + self._offset
+        heading = Heading(reports.FORMAT, round(at, 3), self.loop.closing, round(granting, 3))
+        value = yield from reports.encoded(heading, entries)
+        self._has_record = True
+        yield backend.write_record(Write(self._key, value, None, None), timeout_s)
+
+    def _tidy(self, backend: Backend) -> Work[bool]:
+        """Move some reports of ended processes into the past, and return whether more remain."""
+        timeout_s = backend.timeout_s
+        found = yield from reports.list_reports(backend, timeout_s)
+        now = yield from self._read_clock(backend, timeout_s)
+        over = [each for each in found if each.key != self._key and each.is_over(now)]
+        if moved := over[:TIDY_REPORTS_MAX]:
+            # A conflict means that another process is doing the same, or that the report's process has come back.
+            with contextlib.suppress(VersionConflictError):
+                past = yield backend.read_record(reports.PAST, timeout_s)
+                entries = chain.from_iterable(each.entries(now) for each in moved)
+                if value := (yield from reports.with_past(past, entries, now)):
+                    yield backend.write_record(reports.replacing(reports.PAST, past, value), timeout_s)
+                    for each in moved:
+                        yield backend.write_record(Write(each.key, None, None, each.version, purge=True), timeout_s)
+        return len(over) > len(moved)
+
+    def close(self) -> None:
+        """Publish that all participants have closed. The coordinator calls this when it starts to close."""
+        self._writer.cancel()
+        self._poller.cancel()
+        for timer in (self._timer, self._poll_timer):
+            if timer is not None:
+                timer.cancel()
+        for seat in self._seats.values():
+            if seat.entry.active:
+                seat.close(self.loop.clock())
+        backend = self._backend()
+        if backend is not None and not self._failing and not self.loop.error():
+            _Driver(self.loop).start(self._write_last(backend))
+
+    def _write_last(self, backend: Backend) -> Work[None]:
+        until = self.loop.clock() + LAST_WRITE_S
+
+        def left_s() -> float:
+            return max(0.001, until - self.loop.clock())
+
+        with contextlib.suppress(CoordinationError):
+            if self._has_record:
+                yield from self._write_report(backend, LAST_WRITE_S)
+                return
+            while self.loop.clock() < until:
+                past = yield backend.read_record(reports.PAST, left_s())
+                now = yield from self._read_clock(backend, left_s())
+                # The time for encoding does not count, or a busy machine could never add to a long past.
+                timeout_s = left_s()
+                with contextlib.suppress(VersionConflictError):
+                    if added := (yield from reports.with_past(past, (yield from self._entries()), now)):
+                        yield backend.write_record(reports.replacing(reports.PAST, past, added), timeout_s)
+                    return
+
+    def watch(self, name: str, token: int, on_step_down: OnStepDown) -> None:
+        self._leading[name, token] = on_step_down
+        self._plan_poll()
+
+    def unwatch(self, name: str, token: int) -> None:
+        self._leading.pop((name, token), None)
+
+    def _plan_poll(self) -> None:
+        if self._poll_timer is None:
+            self._poll_timer = self.loop.call_later(STEP_DOWN_POLL_S, self._begin_poll)
+
+    def _begin_poll(self) -> None:
+        self._poll_timer = None
+        if self._leading and (backend := self._backend()) is not None:
+            self._plan_poll()
+            if not self._poller.busy:
+                self._poller.start(self._poll(backend))
+
+    def _poll(self, backend: Backend) -> Work[None]:
+        with contextlib.suppress(CoordinationError):
+            for each in reports.step_downs_in((yield backend.read_record(reports.STEP_DOWNS, backend.timeout_s))):
+                if on_step_down := self._leading.pop((each.name, each.token), None):
+                    log.info("election.step_down name=%s token=%d aside_s=%g", *each)
+                    # The leader's event loop may have been closed.
+                    with contextlib.suppress(RuntimeError):
+                        on_step_down(each.aside_s)
+
+
+_presences: Final[weakref.WeakKeyDictionary[Backend, Presence]] = weakref.WeakKeyDictionary()
+
+
+def _presence_of(backend: Backend) -> Presence:
+    return _presences.get(backend) or _presences.setdefault(backend, Presence(backend))
+
+
+def _presence_behind(lease: AnyLease) -> Presence | None:
+    # The lease of a test double has no backend.
+    backend = getattr(lease, "_backend", None)
+    return _presence_of(backend) if isinstance(backend, Backend) else None
+
+
+def _strategy_name(strategy: object) -> str:
+    return "" if strategy is None else type(strategy).__name__
+
+
+def _message(error: BaseException, about: str = "") -> str:
+    try:
+        text = f"{about}{type(error).__name__}: {error}".removesuffix(": ")
+    except Exception:
+        text = about + type(error).__name__
+    return text[: reports.MESSAGE_MAX_CHARACTERS].encode("utf-8", "replace").decode()
+
+
+class RunObserver:
+    """Receives the progress of an ``ElectorRun``. This base class publishes nothing."""
+
+    def elected(self, lease: AnyLease) -> None:
+        """Called when the lease is granted."""
+
+    def ended(self, lease: AnyLease, outcome: Outcome, error: BaseException | None) -> None:
+        """Called once, before the lease is released."""
+
+    def raised(self, error: BaseException) -> None:
+        """Called when a callback of the leader raises."""
+
+    def blocked(self, error: BaseException) -> None:
+        """Called when asking for the lease raises."""
+
+    def leave(self) -> None:
+        """Called when a latch stops competing."""
+
+
+UNPUBLISHED: Final = RunObserver()
+
+
+class ElectorUses(RunObserver):
+    """Publishes the names that an elector has led."""
+
+    def __init__(self, max_leaders: int, strategy: object = None) -> None:
+        self._max_leaders = max_leaders
+        self._strategy = _strategy_name(strategy)
+
+    def elected(self, lease: AnyLease) -> None:
+        if (presence := _presence_behind(lease)) is None:
+            return
+        before = presence.uses.get(lease.name)
+        entry = ElectionEntry(
+            lease.name,
+            "elector",
+            lease.node_id,
+            presence.loop.clock(),
+            max_leaders=self._max_leaders,
+            strategy=self._strategy,
+            choice=lease._state.choice,
+            failures=before.failures if before else None,
+            worked=before.worked if before else 0.0,
+        )
+        presence.use(entry)
+
+    def ended(self, lease: AnyLease, outcome: Outcome, error: BaseException | None) -> None:
+        if (presence := _presence_behind(lease)) is None or (entry := presence.uses.get(lease.name)) is None:
+            return
+        now = presence.loop.clock()
+        if outcome is Outcome.FAILED and error is not None:
+            failures = reports.with_failure(entry.failures, entry.worked, entry.node_id, _message(error), now)
+            presence.use(entry._replace(at=now, failures=failures))
+        elif outcome is Outcome.COMPLETED:
+            presence.use(entry._replace(at=now, worked=now))
+
+
+class Participation(RunObserver):
+    """Publishes that this process takes part in an election, until ``leave`` is called or the coordinator closes.
+
+    It needs no latch: any holder that calls ``elected`` and ``ended`` can be asked to step down. All methods are
+    thread-safe.
+
+    Args:
+        on_step_down: called on the current event loop, at most once for each lease, with its token and the seconds to
+            stand aside.
+    """
+
+    def __init__(
+        self,
+        coordinator: AnyCoordinator,
+        name: str,
+        kind: Kind,
+        options: ElectionOptions,
+        strategy: object = None,
+        on_step_down: Callable[[int, float], object] | None = None,
+    ) -> None:
+        self._on_step_down: Callable[[int, float], object] | None = None
+        if on_step_down is not None:
+            call_soon = asyncio.get_running_loop().call_soon_threadsafe
+            self._on_step_down = lambda token, aside_s: call_soon(on_step_down, token, aside_s)
+        self._orderly = True
+        self._failing_keys: set[str] = set()
+        self._presence: Presence | None = None
+        # Whatever is wrong with the coordinator, the participant's own next call reports it.
+        with contextlib.suppress(Exception):
+            if issubclass(type(backend := coordinator._backend), Backend):
+                self._described = ElectionEntry(
+                    name,
+                    kind,
+                    options.node_id if isinstance(options.node_id, str) else coordinator.node_id,
+                    max_leaders=options.max_leaders,
+                    lease_time=arguments.lease_ms(options.lease_time) / 1000,
+                    strategy=_strategy_name(strategy),
+                )
+                self._presence = _presence_of(backend)
+                self._change(_Seat.join, self._described)
+
+    def _change(self, method: Callable[..., object], *args: object) -> None:
+        if (presence := self._presence) is not None:
+            presence.post(presence.change, self._described, method, *args)
+
+    def elected(self, lease: AnyLease) -> None:
+        if (presence := self._presence) is None:
+            return
+        token, on_step_down, self._orderly = lease.token, self._on_step_down, True
+        self._change(_Seat.begin_term, token, lease.slot, lease.node_id, lease._state.choice)
+        if on_step_down is not None:
+            presence.post(presence.watch, lease.name, token, partial(on_step_down, token))
+
+    def ended(self, lease: AnyLease, outcome: Outcome, error: BaseException | None = None) -> None:
+        if (presence := self._presence) is None:
+            return
+        self._orderly = outcome is not Outcome.FAILED and not (isinstance(error, SystemExit) and error.code)
+        if not self._orderly and error is not None:
+            self.raised(error)
+        end = "failed" if not self._orderly else "lost" if outcome is Outcome.LOST else "planned"
+        self._change(_Seat.end_term, lease.token, end)
+        presence.post(presence.unwatch, lease.name, lease.token)
+
+    def raised(self, error: BaseException) -> None:
+        self._change(_Seat.fail, _message(error))
+
+    def blocked(self, error: BaseException) -> None:
+        self._change(_Seat.block, _message(error))
+
+    def key_failed(self, key: str, error: BaseException, again_in_s: float) -> None:
+        """Report that a supervisor's work for one key has raised."""
+        self._failing_keys.add(key)
+        self._change(_Seat.fail_key, key, _message(error, f"{key}: "), again_in_s)
+
+    def key_cleared(self, key: str) -> None:
+        """Report that a supervisor's work for one key has succeeded, or that another process serves the key."""
+        if key in self._failing_keys:
+            self._failing_keys.discard(key)
+            self._change(_Seat.clear_key, key)
+
+    def leave(self, *, orderly: bool = False) -> None:
+        """Stop taking part. If the last period of leadership failed, this counts as dying, unless it is ``orderly``."""
+        self._change(_Seat.leave, orderly or self._orderly)
+        self._presence = None

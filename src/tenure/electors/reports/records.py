@@ -1,0 +1,360 @@
+"""The records through which an election exists between its leases, and how their contents are combined.
+
+==============================  =================================================================================
+``tenure.election/process/ID``  the report of one process's latches, supervisors and recently used elector names
+``tenure.election/past``        a report that combines those of the processes that have ended
+``tenure.election/step-down``   the latest requests to step down
+==============================  =================================================================================
+
+A report is a line of JSON with its ``Heading``, followed by compressed lines, one for each ``ElectionEntry``. Times
+are Unix timestamps on the backend's clock, and 0 means never. ``merged`` tolerates seeing an entry twice, so moving a
+report into the past needs no transaction.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+import zlib
+from collections import Counter
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from itertools import chain
+from typing import Any, Final, Literal, NamedTuple, TypeVar
+
+from tenure.core.backend import Backend, Steps, Write
+from tenure.core.codec import MALFORMED, Codec
+from tenure.core.limits import ELECTION_RECORDS, RECORD_VALUE_MAX_BYTES
+from tenure.core.values import Record
+from tenure.runtime.errors import Unavailable
+
+PROCESSES: Final = ELECTION_RECORDS.encode() + b"process/"
+PAST: Final = ELECTION_RECORDS.encode() + b"past"
+STEP_DOWNS: Final = ELECTION_RECORDS.encode() + b"step-down"
+FORMAT: Final = 1
+
+# A process that takes part in an election rewrites its report this often. After ``SILENT_S`` it counts as dead.
+HEARTBEAT_S: Final = 10.0
+SILENT_S: Final = 30.0
+# A leader's function counts as working once it has run for this long without failing.
+STEADY_S: Final = 30.0
+
+ELECTOR_NAMES_KEPT: Final = 128
+ENDED_LATCHES_KEPT: Final = 2048
+TERMS_KEPT: Final = 24
+FAILURE_TIMES_KEPT: Final = 4
+MESSAGE_MAX_CHARACTERS: Final = 200
+# If a report is too large, all but its first ``DETAILED_ENTRIES`` lose their details. Then the last ones are left out.
+DETAILED_ENTRIES: Final = 50
+BRIEF_MESSAGE_CHARACTERS: Final = 30
+# Longer work on the I/O thread pauses after this many entries.
+ENTRIES_PER_TURN: Final = 50
+_HEADING_MAX_BYTES: Final = 256
+_BODY_MAX_BYTES: Final = 1 << 24
+
+T = TypeVar("T")
+Kind = Literal["latch", "supervisor", "elector"]
+TermEnd = Literal["", "planned", "lost", "failed"]
+
+
+class Term(NamedTuple):
+    """One period of leadership. ``joined`` is when its leader began to take part in the election."""
+
+    token: int
+    slot: int
+    joined: float
+    began: float
+    ended: float = 0.0
+    end: TermEnd = ""
+
+
+class Failures(NamedTuple):
+    """A series of consecutive failures: how many, the ``times`` of the latest few, and the last one's details."""
+
+    node_id: str
+    message: str
+    total: int
+    first: float
+    times: tuple[float, ...]
+
+    def after(self, moment: float) -> Failures | None:
+        """Return the part of the series that came after ``moment``."""
+        if moment < self.first:
+            return self
+        times = tuple(each for each in self.times if each > moment)
+        return self._replace(total=len(times), first=times[0], times=times) if times else None
+
+
+class ElectionEntry(NamedTuple):
+    """What one process, or several combined, know about an election.
+
+    Attributes:
+        at: the last sign of life.
+        active: the number of participants that are running.
+        joined: since when there have been participants.
+        closed: when a participant last closed in an orderly way.
+        died: when a participant last ended in any other way, at the latest.
+        worked: when the last period of leadership began in which the function did not fail.
+        obstacle: the error that keeps a participant from asking for the lease.
+        forgotten: an operator has discarded everything up to this time.
+    """
+
+    name: str
+    kind: Kind
+    node_id: str = ""
+    at: float = 0.0
+    active: int = 0
+    joined: float = 0.0
+    closed: float = 0.0
+    died: float = 0.0
+    max_leaders: int = 1
+    lease_time: float = 0.0
+    strategy: str = ""
+    choice: str = ""
+    terms: tuple[Term, ...] = ()
+    failures: Failures | None = None
+    worked: float = 0.0
+    obstacle: str = ""
+    forgotten: float = 0.0
+
+
+class Heading(NamedTuple):
+    """The part of a report that can be read cheaply.
+
+    Attributes:
+        ended: whether the process has closed its coordinator.
+        granting: since when the process has seen the backend available and granting leases.
+    """
+
+    format: int
+    at: float
+    ended: bool = False
+    granting: float = 0.0
+
+
+class StepDown(NamedTuple):
+    """A request to the holder of one lease. Tokens are never reused, so it cannot affect a later leader."""
+
+    name: str
+    token: int
+    aside_s: float
+
+
+_ENTRY: Final = Codec(ElectionEntry, check_types=True)
+_HEADING: Final = Codec(Heading, check_types=True)
+_STEP_DOWN: Final = Codec(StepDown, check_types=True)
+_dumps: Final = json.JSONEncoder(separators=(",", ":")).encode
+_until_digit: Final = re.compile(r"\d.*").sub
+
+
+class ElectionReport(NamedTuple):
+    """A stored report, whose entries are decoded on demand."""
+
+    key: bytes
+    version: int
+    heading: Heading
+    body: bytes
+
+    @classmethod
+    def of(cls, key: bytes, record: Record) -> ElectionReport | None:
+        """Return the report in a record, or None if this release cannot read it."""
+        first, _, body = record.value.partition(b"\n")
+        try:
+            heading = _HEADING.load(json.loads(first))
+        except MALFORMED:
+            return None
+        return cls(key, record.version, heading, body) if heading.format == FORMAT else None
+
+    def is_over(self, now: float) -> bool:
+        return self.heading.ended or now - self.heading.at > SILENT_S
+
+    def entries(self, now: float) -> Iterator[ElectionEntry]:
+        """Yield the readable entries. The participants of a process that has fallen silent count as dead."""
+        at, over = self.heading.at, self.is_over(now)
+        with contextlib.suppress(zlib.error, *MALFORMED):
+            for line in zlib.decompressobj().decompress(self.body, _BODY_MAX_BYTES).splitlines():
+                entry: ElectionEntry = _ENTRY.load(json.loads(line))
+                if entry.failures is not None and not entry.failures.times:
+                    continue
+                if entry.active:
+                    entry = entry._replace(at=at, active=0, died=at + HEARTBEAT_S) if over else entry._replace(at=at)
+                yield entry
+
+
+def encoded(heading: Heading, entries: Sequence[ElectionEntry]) -> Generator[None, Any, bytes]:
+    """Return a report that fits in a record. Pass the most important entries first. Yields where it may pause."""
+    shortened = False
+    while True:
+        packer, body = zlib.compressobj(), b""
+        for start in range(0, len(entries), ENTRIES_PER_TURN):
+            if start:
+                yield None
+            lines = (_dumps(_ENTRY.dump(entry)) + "\n" for entry in entries[start : start + ENTRIES_PER_TURN])
+            body += packer.compress("".join(lines).encode())
+        body += packer.flush()
+        if len(body) <= RECORD_VALUE_MAX_BYTES - _HEADING_MAX_BYTES:
+            return _dumps(_HEADING.dump(heading)).encode() + b"\n" + body
+        if shortened:
+            entries = entries[: len(entries) * RECORD_VALUE_MAX_BYTES * 9 // (len(body) * 10)]
+        else:
+            entries, shortened = [*entries[:DETAILED_ENTRIES], *map(_brief, entries[DETAILED_ENTRIES:])], True
+
+
+def without_pauses(work: Generator[None, Any, T]) -> T:
+    try:
+        while True:
+            next(work)
+    except StopIteration as end:
+        value: T = end.value
+        return value
+
+
+def _brief(entry: ElectionEntry) -> ElectionEntry:
+    if (failures := entry.failures) is not None:
+        failures = failures._replace(message=failures.message[:BRIEF_MESSAGE_CHARACTERS], times=failures.times[-1:])
+    return entry._replace(terms=entry.terms[-1:], failures=failures, choice="", obstacle="")
+
+
+def shifted(entry: ElectionEntry, offset: float) -> ElectionEntry:
+    """Move an entry's times from a process's own clock to the backend's."""
+
+    def move(moment: float) -> float:
+        return moment and round(moment + offset, 3)
+
+    if (failures := entry.failures) is not None:
+        failures = failures._replace(first=move(failures.first), times=tuple(map(move, failures.times)))
+    return entry._replace(
+        at=move(entry.at),
+        joined=move(entry.joined),
+        closed=move(entry.closed),
+        died=move(entry.died),
+        worked=move(entry.worked),
+        failures=failures,
+        terms=tuple(
+            Term(each.token, each.slot, move(each.joined), move(each.began), move(each.ended), each.end)
+            for each in entry.terms
+        ),
+    )
+
+
+def merged(entries: Iterable[ElectionEntry]) -> ElectionEntry:
+    """Combine the entries of one election. The description comes from the newest, preferring latches to electors."""
+    entries = list(entries)
+    forgotten = max(each.forgotten for each in entries)
+    known = sorted((each for each in entries if each.active or each.at > forgotten), key=lambda each: each.at)
+    if not known:
+        return ElectionEntry(entries[0].name, entries[0].kind, at=forgotten, forgotten=forgotten)
+    if len(known) == 1:
+        return known[0]._replace(forgotten=forgotten)
+    newest = max(reversed(known), key=lambda each: (bool(each.active), each.kind != "elector"))
+    terms = {term.token: term for term in sorted((term for each in known for term in each.terms), key=_has_ended)}
+    worked = max(each.worked for each in known)
+    chosen = max(known, key=lambda each: (bool(each.choice), each.terms[-1].began if each.terms else each.at))
+    return newest._replace(
+        at=known[-1].at,
+        active=sum(each.active for each in known),
+        closed=max(each.closed for each in known),
+        died=max(each.died for each in known),
+        choice=chosen.choice if newest.strategy else "",
+        terms=tuple(sorted(terms.values(), key=lambda term: term.token)[-TERMS_KEPT:]),
+        failures=_merged_failures([each.failures for each in known if each.failures], worked),
+        worked=worked,
+        forgotten=forgotten,
+    )
+
+
+def _has_ended(term: Term) -> bool:
+    return bool(term.end)
+
+
+def _merged_failures(series: list[Failures], worked: float) -> Failures | None:
+    """Join the failures since the function last ``worked``. If there are none, return the last series before that."""
+    series.sort(key=lambda each: each.times[-1])
+    current = [found for each in series if (found := each.after(worked))]
+    if not current:
+        return series[-1] if series else None
+    total, times = 0, set[float]()
+    for each in current:
+        total += each.total if times.isdisjoint(each.times) else len(set(each.times) - times)
+        times.update(each.times)
+    first = min(each.first for each in current)
+    return current[-1]._replace(total=total, first=first, times=tuple(sorted(times)[-FAILURE_TIMES_KEPT:]))
+
+
+def with_failure(before: Failures | None, worked: float, node_id: str, message: str, now: float) -> Failures:
+    """Add a failure to a series, or begin a new series if the function has ``worked`` since."""
+    if before is None or (before := before.after(worked)) is None:
+        return Failures(node_id, message, 1, now, (now,))
+    return Failures(node_id, message, before.total + 1, before.first, (*before.times, now)[-FAILURE_TIMES_KEPT:])
+
+
+def worth_keeping(entries: Iterable[ElectionEntry]) -> list[ElectionEntry]:
+    """Return a bounded selection of entries, the most important first."""
+    newest = sorted(entries, key=lambda each: -each.at)
+    ended = [each for each in newest if not each.active]
+    return [
+        *sorted((each for each in newest if each.active), key=lambda each: each.failures is None),
+        *_varied([each for each in ended if each.kind != "elector"], ENDED_LATCHES_KEPT),
+        *_varied([each for each in ended if each.kind == "elector"], ELECTOR_NAMES_KEPT),
+    ]
+
+
+def _varied(entries: list[ElectionEntry], limit: int) -> list[ElectionEntry]:
+    """Take turns among families of names, so that ``order-1``, ``order-2`` and so on do not displace ``report``."""
+    seen = Counter[str]()
+
+    def turn(entry: ElectionEntry) -> int:
+        family = _until_digit("", entry.name)
+        seen[family] += 1
+        return seen[family]
+
+    return sorted(entries, key=turn)[:limit]
+
+
+def with_past(past: Record | None, entries: Iterable[ElectionEntry], now: float) -> Generator[None, Any, bytes | None]:
+    """Return the record of the past with ``entries`` added, or None if this release cannot read that record."""
+    report = None if past is None else ElectionReport.of(PAST, past)
+    if past is not None and report is None:
+        return None
+    by_name: dict[str, ElectionEntry] = {}
+    for number, entry in enumerate(chain(report.entries(now) if report else (), entries), 1):
+        by_name[entry.name] = merged((by_name[entry.name], entry)) if entry.name in by_name else entry
+        if not number % ENTRIES_PER_TURN:
+            yield None
+    heading = Heading(FORMAT, round(now, 3), ended=True)
+    return (yield from encoded(heading, worth_keeping(by_name.values())))
+
+
+def replacing(key: bytes, record: Record | None, value: bytes) -> Write:
+    """Return a write that fails if the record has changed since it was read."""
+    return Write(key, value, None, record.version if record else 0)
+
+
+def step_downs_in(record: Record | None) -> list[StepDown]:
+    try:
+        return [_STEP_DOWN.load(each) for each in json.loads(record.value)] if record else []
+    except MALFORMED:
+        return []
+
+
+def encoded_step_downs(requests: Iterable[StepDown]) -> bytes:
+    return _dumps([_STEP_DOWN.dump(each) for each in requests]).encode()
+
+
+def list_reports(backend: Backend, timeout_s: float) -> Steps[list[ElectionReport]]:
+    """Read the reports of all processes."""
+    reports, cursor = [], None
+    while True:
+        page, cursor = yield backend.records(PROCESSES, cursor, timeout_s)
+        reports += [report for key, record in page if (report := ElectionReport.of(key.encode(), record))]
+        if cursor is None:
+            return reports
+
+
+def backend_time(backend: Backend, timeout_s: float) -> Steps[float]:
+    """Return the time on the backend's clock, if it has one. Call this after a request has succeeded."""
+    if backend.limits_records and backend.known_losses() is None:
+        # A Raft group reports its clock together with its losses.
+        with contextlib.suppress(Unavailable):
+            yield backend.losses(timeout_s)
+    return backend.server_wall() or backend.loop.wall()

@@ -1,0 +1,342 @@
+"""The state of every election, for the dashboard, the command line and the health check, and an operator's commands.
+
+The functions take a blocking or an asyncio coordinator. With a blocking one they never suspend, so ``without_loop`` can
+run them.
+"""
+
+from __future__ import annotations
+
+import bisect
+import contextlib
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Final, Literal, NamedTuple
+
+from tenure.core import arguments
+from tenure.core.api.coordinator import AnyCoordinator, run_steps
+from tenure.core.backend import Backend, Steps
+from tenure.core.limits import ASIDE_MAX_S
+from tenure.core.values import LeaderInfo, LeaseInfo, Record, moment
+from tenure.electors.reports import records as reports
+from tenure.electors.reports.records import ElectionEntry, ElectionReport, Heading, Kind, StepDown, Term
+from tenure.runtime.errors import CoordinationError, UsageError, VersionConflictError
+
+# The leases of all elections are read with at most this many listings, each of a common prefix of their names.
+LEASE_LISTINGS_MAX: Final = 8
+STEP_DOWNS_KEPT: Final = 64
+
+ElectionState = Literal["led", "leaderless", "idle", "stopped", "dead"]
+
+
+class ElectionRefused(CoordinationError):
+    """Raised when an election is not in a state that allows an operator's command."""
+
+
+@dataclass(frozen=True, slots=True)
+class ElectionError:
+    """The last exception of a leader's function or callback.
+
+    Attributes:
+        message: the exception's type and text. For a supervisor, the key comes first.
+        count: how many times in a row the function failed, in any process.
+        since: when the first of those failures happened.
+        over: whether the function has worked since.
+    """
+
+    node_id: str
+    at: datetime
+    message: str
+    count: int
+    since: datetime | None = None
+    over: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class ElectionStatus:
+    """A snapshot of one election, for monitoring only.
+
+    Attributes:
+        state: ``"led"``; ``"leaderless"`` for a latch with participants but no leader; ``"idle"`` for an elector
+            between its runs or a supervisor without keys; ``"stopped"`` if the last participants closed in an orderly
+            way; and ``"dead"`` if they crashed or failed.
+        leaders: ordered by slot. For a supervisor, there is one for each of ``keys``.
+        standbys: the node ids of the other participants. A crashed one remains for up to 30 seconds.
+        strategy: the name of the strategy, or an empty string.
+        choice: why the strategy chose the latest leader.
+        last_active: the last sign of life of any participant.
+        leaderless_since: in the state ``"leaderless"``, since when a leader could have been elected.
+        obstacle: an error that keeps a participant from asking for the lease.
+        changes: when leadership recently ended unplanned, oldest first. For a group, this covers its worst slot.
+    """
+
+    name: str
+    kind: Kind
+    state: ElectionState
+    max_leaders: int
+    leaders: tuple[LeaderInfo, ...]
+    standbys: tuple[str, ...]
+    last_error: ElectionError | None
+    strategy: str
+    choice: str
+    last_active: datetime
+    keys: tuple[str, ...] = ()
+    leaderless_since: datetime | None = None
+    obstacle: str = ""
+    changes: tuple[datetime, ...] = ()
+
+
+class _Election(NamedTuple):
+    """An election's combined entry, and the entries of its running participants with their reports' headings."""
+
+    entry: ElectionEntry
+    running: list[tuple[ElectionEntry, Heading]]
+
+    def participants(self) -> Counter[str]:
+        return Counter(each.node_id for each, _ in self.running for _ in range(each.active))
+
+
+async def read_elections(coordinator: AnyCoordinator, prefix: str = "") -> list[ElectionStatus]:
+    """Return the elections whose names begin with ``prefix``, sorted by name. Raises the errors of ``leases``."""
+    arguments.prefix(prefix)
+    found, _ = await run_steps(coordinator, "elections", election_steps, lambda entry: entry.name.startswith(prefix))
+    return found
+
+
+def election_steps(
+    backend: Backend, timeout_s: float, wanted: Callable[[ElectionEntry], bool]
+) -> Steps[tuple[list[ElectionStatus], float]]:
+    """Read the ``wanted`` elections, and the time on the backend's clock."""
+    elections, now = yield from _read_reports(backend, timeout_s)
+    chosen = [each for _, each in sorted(elections.items()) if wanted(each.entry)]
+    leases: list[LeaseInfo] = []
+    for prefix in _prefixes([each.entry.name for each in chosen]):
+        page, cursor = yield backend.leases(prefix.encode(), None, timeout_s)
+        leases += page
+        while cursor is not None:
+            page, cursor = yield backend.leases(prefix.encode(), cursor, timeout_s)
+            leases += page
+    leases.sort(key=lambda lease: (lease.name, lease.slot))
+    names = [lease.name for lease in leases]
+
+    def held(entry: ElectionEntry) -> list[LeaseInfo]:
+        # "0" is the character after "/".
+        first, after = ("/", "0") if entry.kind == "supervisor" else ("", "\0")
+        return leases[bisect.bisect_left(names, entry.name + first) : bisect.bisect_left(names, entry.name + after)]
+
+    return [_status(each, held(each.entry), now) for each in chosen], now
+
+
+def _read_reports(backend: Backend, timeout_s: float) -> Steps[tuple[dict[str, _Election], float]]:
+    found = yield from reports.list_reports(backend, timeout_s)
+    # Read the past last, because a report is added to it before being deleted.
+    past = yield backend.read_record(reports.PAST, timeout_s)
+    now = yield from reports.backend_time(backend, timeout_s)
+    by_name: dict[str, list[tuple[ElectionEntry, Heading]]] = defaultdict(list)
+    for report in filter(None, [*found, past and ElectionReport.of(reports.PAST, past)]):
+        for entry in report.entries(now):
+            by_name[entry.name].append((entry, report.heading))
+    elections = {}
+    for name, parts in by_name.items():
+        entry = reports.merged(each for each, _ in parts)
+        if entry.active or entry.at > entry.forgotten:
+            elections[name] = _Election(entry, [each for each in parts if each[0].active])
+    return elections, now
+
+
+def _prefixes(names: Collection[str]) -> list[str]:
+    """Return a few long prefixes that cover all names, so that most unrelated leases are not read."""
+    prefixes = set(names)
+    while len(prefixes) > LEASE_LISTINGS_MAX:
+        length = max(map(len, prefixes)) - 1
+        prefixes = {each[:length] for each in prefixes}
+    return sorted(each for each in prefixes if not any(each != other and each.startswith(other) for other in prefixes))
+
+
+def _status(election: _Election, leases: Sequence[LeaseInfo], now: float) -> ElectionStatus:
+    entry, running = election
+    state = _state(entry, bool(leases))
+    standbys = election.participants() - Counter(lease.node_id for lease in leases)
+    if leases and entry.kind == "elector":
+        standbys |= Counter(leases[0].waiting)
+    since = _leaderless_since(election) if state == "leaderless" else None
+    return ElectionStatus(
+        entry.name,
+        entry.kind,
+        state,
+        entry.max_leaders,
+        tuple(
+            LeaderInfo(each.node_id, each.token, each.slot, moment(now - each.age), each.expires_in) for each in leases
+        ),
+        tuple(sorted(standbys.elements())),
+        _last_error(election),
+        entry.strategy,
+        entry.choice,
+        moment(entry.at),
+        tuple(each.name.removeprefix(f"{entry.name}/") for each in leases) if entry.kind == "supervisor" else (),
+        None if since is None else moment(since),
+        next((each.obstacle for each, _ in running if each.obstacle), ""),
+        tuple(map(moment, _unplanned_changes(entry.terms))),
+    )
+
+
+def _state(entry: ElectionEntry, is_held: bool) -> ElectionState:
+    if is_held:
+        return "led"
+    if entry.kind == "elector":
+        return "idle"
+    if entry.active:
+        return "leaderless" if entry.kind == "latch" else "idle"
+    return "dead" if entry.died > entry.closed else "stopped"
+
+
+def _leaderless_since(election: _Election) -> float | None:
+    """Return since when a participant could have been elected, or None while the backend grants no leases."""
+    entry, running = election
+    able = [max(each.joined, heading.granting) for each, heading in running if heading.granting]
+    # A leader that has not reported the end of its term may have led until its next report was due, and its lease
+    # lasted beyond that.
+    leading = [heading.at for each, heading in running if any(not term.end for term in each.terms)]
+    unreported = [at + reports.HEARTBEAT_S for at in leading] + [entry.died]
+    ends = [term.ended for term in entry.terms] + [at + entry.lease_time for at in unreported]
+    return max(min(able), *ends) if able else None
+
+
+def _last_error(election: _Election) -> ElectionError | None:
+    entry, running = election
+    if (failures := entry.failures) is None:
+        return None
+    over = entry.worked >= failures.times[-1]
+    if entry.kind == "supervisor":
+        # Each process serves different keys, so one's success says nothing about another's failures.
+        failing = [each.failures for each, _ in running if each.failures and not each.worked]
+        failures, over = max(failing, key=lambda each: each.total, default=failures), not failing
+    return ElectionError(
+        failures.node_id, moment(failures.times[-1]), failures.message, failures.total, moment(failures.first), over
+    )
+
+
+def _unplanned_changes(terms: Sequence[Term]) -> list[float]:
+    """Return when leaders lost their lease, died, or failed after running steadily, in the slot where most did."""
+    worst: list[float] = []
+    for slot in {term.slot for term in terms}:
+        in_slot, changes = [term for term in terms if term.slot == slot], list[float]()
+        for term, successor in zip(in_slot, [*in_slot[1:], None], strict=True):
+            if term.end == "lost" or (term.end == "failed" and term.ended - term.began >= reports.STEADY_S):
+                changes.append(term.ended)
+            # A rollout may kill each old process in turn. Only in a crash loop do their replacements die as well.
+            elif not term.end and successor is not None and (not changes or term.joined >= changes[-1]):
+                changes.append(successor.began)
+        worst = max(worst, sorted(changes), key=len)
+    return worst
+
+
+async def request_step_down(
+    coordinator: AnyCoordinator,
+    name: str,
+    slot: int | None = None,
+    aside_s: arguments.Seconds = 0,
+    *,
+    node_id: str | None = None,
+) -> LeaderInfo:
+    """Ask a leader to stop its work and then release its lease. Returns that leader, without waiting for it.
+
+    Args:
+        slot, node_id: select one of several leaders.
+        aside_s: for how many seconds a latch with a strategy stays out of the election.
+
+    Raises:
+        UsageError: an argument is invalid, or it does not select one leader.
+        ElectionRefused: nobody leads, the holder is not a latch, or there is no standby.
+    """
+    arguments.name(name)
+    arguments.slot(slot)
+    aside_ms = arguments.duration_ms(aside_s, "aside_s", 0, ASIDE_MAX_S * 1000)
+    return await run_steps(coordinator, "elections", _request_step_down, name, slot, node_id, aside_ms / 1000)
+
+
+def _request_step_down(
+    backend: Backend, timeout_s: float, name: str, slot: int | None, node_id: str | None, aside_s: float
+) -> Steps[LeaderInfo]:
+    elections, _ = yield from _read_reports(backend, timeout_s)
+    group = yield backend.state(name.encode(), True, timeout_s)
+    election = elections.get(name)
+    if election is not None and election.entry.kind == "supervisor":
+        raise ElectionRefused(f"{name!r} is a supervisor, not a latch", "to move its keys, close it in that process")
+    leader = _selected(name, group.leaders, slot, node_id)
+    participants = election.participants() if election else Counter()
+    if leader.node_id not in participants:
+        raise ElectionRefused(
+            f"{leader.node_id} holds {name!r}, but not with a running latch, so it cannot step down",
+            "wait for its lease to end, or revoke it",
+        )
+    if not group.waiters and not participants - Counter(each.node_id for each in group.leaders):
+        raise ElectionRefused(
+            f"{name!r} has no standby that could take over from {leader.node_id}", "start another participant first"
+        )
+    yield from _replace_request(backend, timeout_s, name, leader.token, [StepDown(name, leader.token, aside_s)])
+    return leader
+
+
+def _selected(name: str, leaders: Sequence[LeaderInfo], slot: int | None, node_id: str | None) -> LeaderInfo:
+    if not leaders:
+        raise ElectionRefused(f"nobody leads {name!r}", "check the name and the state of the election")
+    matching = [each for each in leaders if slot in (None, each.slot) and node_id in (None, each.node_id)]
+    if len(matching) != 1:
+        listed = ", ".join(f"{each.node_id} in slot {each.slot}" for each in leaders)
+        problem = f"{name!r} has {len(matching)} leaders" if matching else f"{name!r} has no such leader"
+        raise UsageError(problem, f"choose one by its slot or node: {listed}")
+    return matching[0]
+
+
+async def withdraw_step_down(coordinator: AnyCoordinator, name: str, token: int) -> None:
+    """Remove a request. A leader that has already seen it still steps down."""
+    await run_steps(coordinator, "elections", _replace_request, name, token, [])
+
+
+def _replace_request(backend: Backend, timeout_s: float, name: str, token: int, new: list[StepDown]) -> Steps[None]:
+    def changed(record: Record | None) -> bytes:
+        others = [each for each in reports.step_downs_in(record) if (each.name, each.token) != (name, token)]
+        return reports.encoded_step_downs([*others, *new][-STEP_DOWNS_KEPT:])
+
+    return _update(backend, timeout_s, reports.STEP_DOWNS, changed)
+
+
+async def forget_election(coordinator: AnyCoordinator, name: str) -> None:
+    """Remove an election that nobody takes part in. It reappears when a process uses the name again.
+
+    Raises:
+        ElectionRefused: there is no such election, or it still has participants.
+    """
+    arguments.name(name)
+    await run_steps(coordinator, "elections", _forget, name)
+
+
+def _forget(backend: Backend, timeout_s: float, name: str) -> Steps[None]:
+    elections, now = yield from _read_reports(backend, timeout_s)
+    if name not in elections:
+        raise ElectionRefused(f"there is no election named {name!r}", "check the name")
+    entry, running = elections[name]
+    if running:
+        raise ElectionRefused(
+            f"{name!r} still has participants, such as {running[0][0].node_id}",
+            f"close them first; a crashed one counts for {reports.SILENT_S:g} s",
+        )
+
+    def changed(past: Record | None) -> bytes:
+        mark = ElectionEntry(name, entry.kind, at=entry.at, forgotten=entry.at)
+        value = reports.without_pauses(reports.with_past(past, [mark], now))
+        if value is None:
+            raise UsageError("the list of elections was written by a later release of tenure", "upgrade this process")
+        return value
+
+    yield from _update(backend, timeout_s, reports.PAST, changed)
+
+
+def _update(backend: Backend, timeout_s: float, key: bytes, changed: Callable[[Record | None], bytes]) -> Steps[None]:
+    while True:
+        record = yield backend.read_record(key, timeout_s)
+        with contextlib.suppress(VersionConflictError):
+            yield backend.write_record(reports.replacing(key, record, changed(record)), timeout_s)
+            return

@@ -1,0 +1,218 @@
+"""The state of one run of an elector's action, from acquiring the lease to releasing it.
+
+All kinds of electors record their progress here, so they all follow the same rules:
+
+- The action runs at most once, and only after the lease was granted.
+- If the lease is not granted, the result is ``Skipped``, or None for ``run_if_leader``.
+- The action's exception reaches the caller unchanged.
+- ``outcome`` is determined before the release, so every release reports how the work ended.
+- The caller's cancellation takes precedence over any result.
+- If the lease was lost before the work finished, the result is ``LeaseLost``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final, Generic, TypeVar
+
+from tenure.core.api.lease import mark_if_interrupted
+from tenure.core.values import Outcome
+from tenure.electors.context import AnyLease
+from tenure.electors.observers import Listeners, RunReport
+from tenure.electors.reports.presence import UNPUBLISHED, RunObserver
+from tenure.electors.results import ActionFailed, Elected, LeaseLost, RunResult, Skipped
+from tenure.runtime.errors import Indeterminate, LeaseLostError, LossReason, NotLeaderError, Unavailable, UsageError
+
+T = TypeVar("T")
+
+# The errors from ``acquire`` that count as an outage, because the client could not find out who holds the lease.
+OUTAGE: Final = (Unavailable, Indeterminate)
+# The timeout for looking up the current holder after a run was skipped.
+HOLDER_TIMEOUT_S: Final = 1.0
+
+
+class ElectorRun(Generic[T]):
+    """The state of one run. It is not thread-safe, and is only updated by the elector that created it.
+
+    Args:
+        name: the lease name, including any tenant prefix.
+        listeners: notified of each event.
+        observer: publishes the run to other processes.
+
+    Attributes:
+        is_strategic: whether this is a strategic election, in which a run can be skipped even though the lease is free.
+        cancelled_on_loss: whether the elector cancelled the work because the lease was lost.
+        result_error: the error to raise because the action returned an unsuitable value, such as a coroutine.
+        interruption: the CancelledError or KeyboardInterrupt that interrupted the caller.
+        exit: the SystemExit with which a blocking latch's work ended. It does not affect the outcome.
+    """
+
+    # Class-level defaults keep construction cheap, since most runs only change a few of these.
+    lease: AnyLease | None = None
+    holder: str | None = None
+    is_strategic = False
+    begun = False
+    released = False
+    cancelled_on_loss = False
+    result_error: UsageError | None = None
+    interruption: BaseException | None = None
+    error: BaseException | None = None
+    exit: SystemExit | None = None
+    _lost: bool | None = None
+
+    def __init__(self, name: str, listeners: Listeners | None = None, observer: RunObserver = UNPUBLISHED) -> None:
+        self.name = name
+        self.observer = observer
+        self._report = RunReport(listeners, name) if listeners else None
+        self._values: list[T] = []
+
+    def granted(self, lease: AnyLease) -> None:
+        if self.lease is None:
+            self.lease = lease
+            self.observer.elected(lease)
+            if self._report is not None:
+                self._report.elected(lease)
+
+    def skipped(self) -> None:
+        """Record that the lease was not granted."""
+        if self._report is not None:
+            self._report.settled("on_skipped", reason="not_elected" if self.is_strategic else "held")
+
+    def acquire_failed(self, error: BaseException) -> None:
+        """Record that acquiring the lease raised ``error``."""
+        outage = isinstance(error, OUTAGE)
+        if not outage:
+            self.observer.blocked(error)
+        if self._report is not None and (outage or not isinstance(error, Exception)):
+            self._report.settled("on_unanswered", reason="unavailable" if outage else "given_up", error=error)
+
+    def may_begin(self) -> bool:
+        """Return whether to start the action. This is True only once, and only while the lease is held."""
+        if self.lease is None or self.begun or self.released or self.lease.lost.is_set():
+            return False
+        self.begun = True
+        return True
+
+    def completed(self, value: T) -> None:
+        self._values.append(value)
+
+    def failed(self, error: BaseException) -> None:
+        self.error = error
+
+    def callback_raised(self, error: BaseException) -> None:
+        """Report that a latch callback raised ``error``. The latch remains leader, so the outcome is unaffected."""
+        if isinstance(error, Exception):
+            self.observer.raised(error)
+            if self._report is not None:
+                self._report.raised(error)
+
+    def note_interruption(self, error: BaseException) -> None:
+        """Record that the caller was cancelled. Only the first cancellation is kept."""
+        if self.interruption is None:
+            self.interruption = error
+
+    @property
+    def lost(self) -> bool:
+        """Whether the lease had been lost when the work finished. Cached, so that a later expiry does not count."""
+        if self._lost is None:
+            self._lost = self.lease is not None and self.lease.lost.is_set()
+        return self._lost
+
+    def outcome(self) -> Outcome:
+        """Return the outcome for the release. Call this right after the work finishes, because it caches ``lost``."""
+        outcome = self._outcome()
+        if self.lease is not None and self.error is not None:
+            mark_if_interrupted(self.error, self.lease)
+        observer, self.observer = self.observer, UNPUBLISHED
+        if self.lease is not None:
+            observer.ended(self.lease, outcome, self.result_error or self.error or self.exit)
+        report, self._report = self._report, None
+        if report is not None and self.lease is not None:
+            error = self.result_error or self.error
+            if self.lost and isinstance(error, (LeaseLostError, asyncio.CancelledError)):
+                # These exceptions are only the action's reaction to the lost lease, so they are not reported as
+                # failures.
+                error = None
+            report.ended(self.lease, outcome.name.lower(), error, lost=self.lost)
+        return outcome
+
+    def _outcome(self) -> Outcome:
+        lost = self.lost
+        if not self.begun:
+            return Outcome.NOT_STARTED
+        if lost:
+            return Outcome.LOST
+        if self.result_error is not None:
+            return Outcome.FAILED
+        if self.error is None:
+            return Outcome.COMPLETED if self._values else Outcome.CANCELLED
+        return Outcome.FAILED if isinstance(self.error, Exception) else Outcome.CANCELLED
+
+    def result(self) -> RunResult[T]:
+        """Return the result object for the run.
+
+        Raises:
+            UsageError: the action returned an unsuitable value.
+            BaseException: the caller's cancellation, or an exception from the action that is not an ``Exception``, such
+                as ``KeyboardInterrupt``. These are never wrapped in a result.
+        """
+        if self.interruption is not None:
+            # The action may have raised an error of its own when it was cancelled. Keep it as the cause.
+            raise self.interruption from (self.error if isinstance(self.error, Exception) else None)
+        if self.result_error is not None:
+            raise self.result_error
+        if self.lease is None:
+            return Skipped("not_elected" if self.is_strategic and self.holder is None else "held", self.holder)
+        error = self.error
+        if self.cancelled_on_loss and isinstance(error, asyncio.CancelledError):
+            error = None
+        if error is not None and not isinstance(error, Exception):
+            raise error
+        if self.lost:
+            lost = self.lease.lost
+            value = self._values[0] if self._values else None
+            return LeaseLost(value, error, self.lease.token, lost.reason or LossReason.EXPIRED, lost.detail)
+        if error is not None:
+            return ActionFailed(error, self.lease.token)
+        return Elected(self._values[0], self.lease.node_id, self.lease.token)
+
+    def value(self) -> T | None:
+        """Return the action's value, or None if it did not run.
+
+        Raises:
+            LeaseLostError: the lease was lost before the action ended.
+            BaseException: the exception of the action, or the caller's cancellation.
+        """
+        if (
+            self._values
+            and self.error is None
+            and self.interruption is None
+            and self.result_error is None
+            and not self.lost
+        ):
+            return self._values[0]
+        result = self.result()
+        if isinstance(result, ActionFailed):
+            raise result.cause
+        if isinstance(result, LeaseLost) and self.lease is not None:
+            raise lost_error(self.lease) from result.cause
+        return None
+
+
+def lost_error(lease: AnyLease) -> LeaseLostError:
+    """Return the error for work that lost its lease before it finished."""
+    lost = lease.lost
+    return LeaseLostError(
+        f"the lease on {lease.name!r} (token {lease.token}) was lost before its work ended: "
+        f"{lost.reason} ({lost.detail})",
+        "another process may have become leader in the meantime, so protect your writes with the fencing token",
+        reason=lost.reason,
+    )
+
+
+def not_granted(name: str) -> NotLeaderError:
+    """Return the error for a ``with`` block that could not acquire its lease."""
+    return NotLeaderError(
+        f"the lease on {name!r} was not granted within the wait time, because others hold it or are waiting for it",
+        "increase wait_time, or use leading(name, optional=True) to get None instead of this error",
+    )

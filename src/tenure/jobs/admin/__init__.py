@@ -1,0 +1,1 @@
+"""What operators use to inspect and manage jobs."""

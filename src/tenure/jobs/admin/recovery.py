@@ -1,0 +1,147 @@
+"""Shows the store's open incident to an operator, and records the answer. See ``incidents.py`` for the rules."""
+
+from __future__ import annotations
+
+import contextlib
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Final, get_args
+
+from tenure.core.api.coordinator import AnyCoordinator
+from tenure.core.index import TAKE_MAX
+from tenure.core.problems import Problem, problem
+from tenure.core.values import moment
+from tenure.health.backend import utc
+from tenure.jobs.model import incidents
+from tenure.jobs.model.incidents import Answer
+from tenure.jobs.model.records import IncidentLog, Registration
+from tenure.jobs.storage import JobStorage, queues
+from tenure.runtime import logs
+from tenure.runtime.errors import Unavailable, UsageError, VersionConflictError
+
+log = logs.Logger(__name__)
+
+HELD_COUNTED_MAX: Final = 1000
+EFFECTS: Final[dict[Answer, str]] = {
+    "nothing_lost": "Everything continues. If writes were lost after all, steps are repeated without warning.",
+    "restored": "Each step that may have run since that time is repeated if its idempotency key is still valid or it "
+    "has at_least_once, and is otherwise looked up or in doubt. Functions with @scheduled skip their times until now.",
+    "copy": "All open runs are cancelled, including those in the outbox, and all jobs are paused.",
+}
+"""What each answer does, as the command line and the dashboard describe it."""
+STOP_ORIGINAL: Final = "If the original store is still running, stop its workers first, unless this is a copy."
+
+
+@dataclass(frozen=True, slots=True)
+class Incident:
+    """An event in which the store may have lost writes, such as a failover or a restore, that needs an answer.
+
+    Attributes:
+        id: changes when another event widens the incident.
+        since: writes before this time are known to have survived, or None if that is unknown.
+        until: when the latest event happened.
+        copy: the data was moved to another database, as by a dump or ``pg_upgrade``, so all affected runs are held.
+        held: by job, the number of runs that workers have held so far, counted up to 1,000 in each queue.
+        held_schedules: the names of the ``tenure.scheduled`` functions that do not run until the answer.
+    """
+
+    id: int
+    since: datetime | None
+    until: datetime
+    copy: bool
+    held: dict[str, int]
+    held_schedules: list[str]
+
+
+async def read_incident(storage: JobStorage) -> Incident | None:
+    if (found := (known := await storage.read_incidents()).open) is None:
+        return None
+    held: dict[str, int] = {}
+    for queue in await storage.queue_sizes(f"{queues.OPEN}ready/"):
+        count, job = 0, queues.owner_of(queue)[0]
+        async for page in storage.index_pages(queue, queues.NEVER, TAKE_MAX):
+            if (count := count + len(page)) >= HELD_COUNTED_MAX:
+                break
+        if count:
+            held[job] = held.get(job, 0) + min(count, HELD_COUNTED_MAX)
+    holds_schedules = incidents.for_schedules(known, storage.backend.promises).open is not None
+    registered = (await storage.read_all(Registration)).values() if holds_schedules else ()
+    schedules = sorted(about.name for about in registered if about.kind == "schedule")
+    since = moment(found.since) if found.since else None
+    return Incident(found.first_version, since, moment(found.until), found.copy, held, schedules)
+
+
+def summary(incident: Incident) -> str:
+    since = incident.since.timestamp() if incident.since else 0.0
+    return _what_happened(since, incident.until.timestamp(), copy=incident.copy)
+
+
+def held_work(incident: Incident) -> list[str]:
+    def runs(count: int) -> str:
+        return f"{'at least ' * (count >= HELD_COUNTED_MAX)}{count} run{'s' * (count != 1)}"
+
+    jobs = [f"{runs(count)} of {job}" for job, count in sorted(incident.held.items())]
+    return [*jobs, *(f"the schedule {name}" for name in incident.held_schedules)]
+
+
+def _what_happened(since: float, until: float, *, copy: bool) -> str:
+    period = f"between {utc(since)} and {utc(until)}" if since else f"before {utc(until)}"
+    cause = "its data was copied or moved to another database" if copy else "of a crash, failover or restore"
+    return f"The store may have lost writes {period}, because {cause}."
+
+
+async def incident_problems(coordinator: AnyCoordinator) -> list[Problem]:
+    # During the grace period after a crash or failover, it is not yet known whether there is an incident.
+    with contextlib.suppress(Unavailable):
+        if (found := (await JobStorage(coordinator).read_incidents()).open) is not None:
+            message = _what_happened(found.since, found.until, copy=found.copy)
+            message += " Work that could be repeated is held until you answer with 'tenure incident'."
+            return [problem("backend", coordinator.promises.store, "incident", moment(found.until), message)]
+    return []
+
+
+async def prepare_answer(
+    storage: JobStorage, answer: Answer, restored_to: datetime | None, id: int | None
+) -> IncidentLog:
+    """Return the log with this answer, for ``write_answer``. See ``Jobs.answer_incident`` for the errors."""
+    losses, before = await storage.read_losses(), await storage.read_incident_log()
+    found = incidents.incidents_of(losses, before).open
+    if id not in (None, 0 if found is None else found.first_version):
+        raise _changed()
+    since = check_answer(answer, restored_to, storage.latest(), is_open=found is not None)
+    return incidents.answered(before, losses, answer, since, storage.now())
+
+
+async def write_answer(storage: JobStorage, answer: Answer, changed: IncidentLog) -> None:
+    """Make one conditional write, so that only one of two concurrent answers takes effect."""
+    if not await storage.write_incident_log(changed):
+        raise _changed()
+    log.warning("job.incident_answered answer=%s", answer)
+
+
+def check_answer(answer: Answer, restored_to: datetime | None, now: float, *, is_open: bool) -> float:
+    """Validate an answer, and return ``restored_to`` as a Unix time, or 0."""
+    if answer == "nothing_lost" and not is_open:
+        raise UsageError("no incident is open", "nothing needs an answer")
+    if answer not in get_args(Answer):
+        raise UsageError(f"the answer must be one of {', '.join(get_args(Answer))}, got {answer!r}")
+    if answer != "restored":
+        if restored_to is not None:
+            raise UsageError(f"the answer {answer!r} takes no restored_to", "omit it, or answer 'restored'")
+        return 0.0
+    if not isinstance(restored_to, datetime) or restored_to.tzinfo is None:
+        raise UsageError(
+            f"restored_to must be a datetime with a time zone, got {restored_to!r}", "pass the time of the backup"
+        )
+    if restored_to.timestamp() > now:
+        raise UsageError(
+            f"the store cannot be restored to {restored_to}, which is in the future", "check the time zone"
+        )
+    return restored_to.timestamp()
+
+
+def _changed() -> VersionConflictError:
+    return VersionConflictError(
+        "this answer was not recorded, because the incident has been answered or has changed in the meantime",
+        "look at it again with 'tenure incident'",
+    )

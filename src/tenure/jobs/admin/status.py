@@ -1,0 +1,606 @@
+"""Reads the status of jobs and runs, and defines the public dataclasses that describe it."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from datetime import datetime
+from typing import Any, Final, Literal
+
+from tenure.core.values import LeaseInfo, moment
+from tenure.jobs.model import states
+from tenure.jobs.model.codec import S, Unreadable
+from tenure.jobs.model.incidents import for_schedules
+from tenure.jobs.model.records import (
+    HISTORY_LENGTH,
+    Control,
+    Cursor,
+    Duplicate,
+    Intent,
+    JobHistory,
+    Kind,
+    LoopProgress,
+    Registration,
+    SkipReason,
+    State,
+    StoredRun,
+    Summary,
+    WorkerRecord,
+)
+from tenure.jobs.model.times import at
+from tenure.jobs.model.values import Item, unpack
+from tenure.jobs.storage import JobStorage, UnreadableRecords, keys, listing, name_slot, run_key
+from tenure.runtime.errors import Unavailable
+
+# The health check, the metrics and the dashboard read this many runs from the front of each queue, and count the rest.
+RECORDS_READ: Final = 100
+# To count the outcomes of a job's items, at most this many are read from each queue.
+ITEMS_READ: Final = 5000
+# To find out since when a job has had no worker, the leases of at most this many dead workers are read.
+DEAD_WORKERS_READ: Final = 8
+
+Kept = Literal["all", "summary", "outcome"]
+NOT_KEPT: Final[dict[Kept, str]] = {
+    "summary": "To save space, the Raft group has not kept the arguments and results of this run.",
+    "outcome": "To save space, the Raft group has kept only the outcome of this run, without its steps and attempts.",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Doubt:
+    """A call made by a step that may or may not have taken effect.
+
+    Attributes:
+        step, key: the step's name and the idempotency key used for the call.
+        token: distinguishes this call from other calls of the same step. Pass it to ``resolve``.
+        node_id, sent: the worker that made the call, and when. If the store may have lost writes, it is unknown whether
+            a call was made at all. In that case, ``node_id`` is empty and ``sent`` is the earliest possible time of the
+            call.
+        job, id: the job name and run id.
+    """
+
+    step: str
+    key: str
+    token: int
+    node_id: str
+    sent: datetime
+    job: str
+    id: str
+
+
+@dataclass(frozen=True, slots=True)
+class ItemCounts:
+    """How many items of a loop have each outcome. While the loop runs, ``done`` and ``skipped`` lag slightly.
+
+    Attributes:
+        skipped: an earlier loop had already taken these items, with ``once_per="item"``.
+        running: these items are in their first attempt.
+        retrying: these items are waiting for another attempt, or are in one.
+        unknown: the first attempt did not complete these items, and their records have expired or shrunk, or the job
+            has more than 5,000 such items.
+    """
+
+    done: int = 0
+    skipped: int = 0
+    running: int = 0
+    retrying: int = 0
+    failed: int = 0
+    in_doubt: int = 0
+    cancelled: int = 0
+    unknown: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class StepState:
+    """A step that a run has started.
+
+    Attributes:
+        outcome: ``"unknown"`` while its call is in progress or in doubt.
+        key: its idempotency key.
+        result: what it returned. None if it is not done, or if ``has_result`` is false.
+        has_result: the result is stored. It may have been too large, or dropped when the run finished.
+    """
+
+    name: str
+    outcome: Literal["done", "not_done", "unknown"]
+    key: str
+    has_result: bool
+    result: Any = field(repr=False, hash=False)
+
+
+@dataclass(frozen=True, slots=True)
+class RunState:
+    """A snapshot of the stored state of one run.
+
+    Attributes:
+        version: the minimum job version that a worker needs to execute the run.
+        attempts: the number of attempts started since the run last made progress.
+        after: for a loop, the highest item recorded as processed.
+        error: the reason why the last attempt ended without completing the run.
+        doubt: the call that an operator must resolve, if the state is ``"in_doubt"``. It is also set for a failed or
+            cancelled run whose last call has an unknown outcome.
+        created: when the run was submitted, or None once it has finished.
+        due: when a delayed or waiting run becomes ready.
+        traceback: the files, lines and functions of the last failed attempt. It is kept even if a later attempt
+            succeeds.
+        items: for a loop, the number of items that it has started or skipped, whatever their outcome.
+        item_counts: for a loop, the outcomes of those items. Listings leave this None.
+        args: the arguments with which the run, or the loop of an item, was submitted. None if they are no longer kept.
+        steps: the steps that the run has started, in order.
+        failures: up to ten of the latest failed attempts, oldest first. Only the last has a traceback.
+        ended: when the run finished.
+        kept: ``"all"``, unless a Raft group has saved space. ``"summary"`` lacks the arguments, the results and all but
+            ten steps. ``"outcome"`` has only the id and the state.
+    """
+
+    job: str
+    id: str
+    state: State
+    version: int
+    attempts: int
+    after: Item | None
+    error: str | None
+    doubt: Doubt | None
+    created: datetime | None = None
+    due: datetime | None = None
+    traceback: str | None = None
+    items: int = 0
+    item_counts: ItemCounts | None = None
+    args: tuple[Any, ...] | None = field(default=None, repr=False, hash=False)
+    steps: tuple[StepState, ...] = ()
+    failures: tuple[RunFailure, ...] = ()
+    ended: datetime | None = None
+    kept: Kept = "all"
+
+
+@dataclass(frozen=True, slots=True)
+class RunPage:
+    """One page of the results of ``Jobs.find``.
+
+    Attributes:
+        next: pass this as ``after`` to get the next page. None on the last page. An earlier page can be empty.
+        complete: false if so many ids start with the prefix that only some of them were searched.
+    """
+
+    runs: tuple[RunState, ...]
+    next: str | None
+    complete: bool
+
+
+@dataclass(frozen=True, slots=True)
+class RunFailure:
+    """A failed attempt of a run.
+
+    Attributes:
+        state: the run's current state, which is ``"done"`` if a later attempt succeeded.
+        at, node_id: when the attempt failed, and on which worker.
+        traceback: the files, lines and functions. None if there was no exception, for example if the worker died.
+    """
+
+    job: str
+    id: str
+    state: State
+    at: datetime
+    node_id: str | None
+    error: str
+    traceback: str | None
+
+
+@dataclass(frozen=True, slots=True)
+class ScheduledRun:
+    """One run of a scheduled job. All timestamps are in UTC.
+
+    Attributes:
+        due: the scheduled time, or the time of the request for a run started by ``run_now``.
+        began, ended: when the first attempt started and when the run finished. ``ended`` is None until then.
+        outcome: ``"completed"``, or else the run's state. ``"sent"`` means that Celery beat sent the task.
+            ``"unknown"`` means that the worker executing a schedule's run died and no other worker has recorded the
+            failure yet.
+        node_id, token: the worker and fencing token of the last attempt.
+        error: why the run failed. This is kept for the job's ten most recent failures.
+        item_counts: for a loop, the outcomes of its items.
+    """
+
+    due: datetime
+    began: datetime
+    ended: datetime | None
+    outcome: State | Literal["completed", "sent", "unknown"]
+    node_id: str
+    token: int
+    error: str | None = None
+    item_counts: ItemCounts | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class SkippedTimes:
+    """A range of scheduled times that were skipped, from ``first`` to ``last`` inclusive.
+
+    ``reason`` is ``"paused"``, ``"missed"`` (see ``catch_up``) or ``"lost_writes"``. The last one means that the runs
+    may already have executed, but the store may have lost their records.
+    """
+
+    first: datetime
+    last: datetime
+    reason: SkipReason
+
+
+@dataclass(frozen=True, slots=True)
+class JobState:
+    """A snapshot of the stored state of one job.
+
+    Attributes:
+        kind: ``"job"``, ``"schedule"`` for ``tenure.scheduled``, ``"celery"`` for a Celery beat entry, or
+            ``"apscheduler"``.
+        times: the schedule in human-readable form, or None if the job has no schedule.
+        next_run: the next scheduled time that has not run yet. It is in the past if the job is behind, and None if the
+            job is paused.
+        below: job versions lower than this are paused. 0 if no versions are paused.
+        requested: ``run_now`` was called and the requested run has not started yet.
+        version: the job version of the process that registered most recently.
+        runs: the 20 most recent scheduled runs, newest first.
+        open: the unfinished runs, oldest first. For loops, ``after`` shows their progress.
+        error: the error of the newest unfinished run that has one, or else of the last failed scheduled run.
+        skipped: the 50 most recent ranges of skipped times, oldest first.
+        workers: the node ids of the live workers that have started the job.
+    """
+
+    name: str
+    kind: Kind
+    times: str | None
+    next_run: datetime | None
+    paused: bool
+    below: int
+    requested: bool
+    version: int | None
+    runs: tuple[ScheduledRun, ...]
+    open: tuple[RunState, ...]
+    error: str | None
+    skipped: tuple[SkippedTimes, ...] = ()
+    workers: tuple[str, ...] = ()
+
+
+@dataclass
+class JobStatus:
+    """All records that describe one job's status.
+
+    Attributes:
+        open: the unfinished runs that were read, oldest first. A run whose worker has died is shown as ready.
+        unread: the number of further unfinished runs, by state.
+        item_counts: the outcomes of the items of each loop, by its id, once the caller has used ``count_items``.
+        saturated: the live workers that have stopped executing the job because too many of its calls hang.
+        hanging: the leases of the abandoned calls that are still running, by the id of their run.
+        worker_left: when a worker last stopped executing the job or died, or 0 if that is unknown.
+        outbox: the number of this job's submissions in the outbox, and when the oldest was inserted.
+        unreadable: the error message, if some of the job's records could not be decoded.
+        in_grace_period: the store grants no leases after a crash or failover, so workers cannot register yet.
+        held_until: when the latest incident was answered, or infinity while an open one holds the job's work.
+    """
+
+    about: Registration
+    control: Control = field(default_factory=Control)
+    cursor: Cursor = field(default_factory=Cursor)
+    history: JobHistory = field(default_factory=JobHistory)
+    open: list[StoredRun] = field(default_factory=list)
+    unread: Counter[str] = field(default_factory=Counter)
+    item_counts: Mapping[str, ItemCounts] = field(default_factory=dict)
+    workers: list[WorkerRecord] = field(default_factory=list)
+    saturated: list[WorkerRecord] = field(default_factory=list)
+    hanging: dict[str, list[LeaseInfo]] = field(default_factory=dict)
+    duplicates: list[Duplicate] = field(default_factory=list)
+    worker_left: float = 0.0
+    outbox: tuple[int, float] | None = None
+    unreadable: str | None = None
+    in_grace_period: bool = False
+    held_until: float = 0.0
+
+    @property
+    def name(self) -> str:
+        return self.about.name
+
+    @property
+    def loops(self) -> list[StoredRun | Summary]:
+        finished = [run for run in self.history.runs if run.items]
+        return [*finished, *(run for run in self.open if run.loop is not None)]
+
+    @property
+    def requested(self) -> bool:
+        return self.control.requested_ms > self.cursor.followed_ms
+
+    @property
+    def has_request(self) -> bool:
+        """Whether an extra run, or the run of a skipped time, is waiting to be created."""
+        return self.requested or bool(self.cursor.to_make_up(self.control))
+
+    @property
+    def next_ms(self) -> int | None:
+        return None if self.control.paused or self.about.times is None else self.cursor.next_ms
+
+
+# Reading the status.
+
+
+async def read_status(storage: JobStorage, name: str | None = None, limit: float = RECORDS_READ) -> list[JobStatus]:
+    """Read the status of one job or all jobs, sorted by name.
+
+    To save requests, each type of record is listed once for all jobs. ``limit`` applies to each queue of open runs.
+    """
+    problems: UnreadableRecords = []
+    # A worker that leaves writes the histories before it deletes its record, so read them in the opposite order.
+    workers, deaths = await _read_workers(storage)
+    jobs = {key: JobStatus(about) for key, about in (await _read_each(storage, Registration, name, problems)).items()}
+    controls = await _read_each(storage, Control, name, problems)
+    cursors = await _read_each(storage, Cursor, name, problems)
+    histories = await _read_each(storage, JobHistory, name, problems)
+    only = "" if name is None else name_slot(name)
+    opened = await listing.open_runs(storage, only, limit=limit, problems=problems)
+    duplicates = await storage.duplicates(only)
+    in_grace_period = not workers and not await storage.grants_leases()
+    submitted = await _outbox_backlog(storage, name)
+    unreadable = {key: error.detail for key, error in reversed(problems)}
+    for key in {*opened, *submitted, *unreadable} - jobs.keys():
+        jobs[key] = JobStatus(Registration(key, "job"))
+    for key, job in jobs.items():
+        job.control, job.cursor = controls.get(key, job.control), cursors.get(key, job.cursor)
+        job.history = histories.get(key, job.history)
+        if key in opened:
+            job.open, job.unread = opened[key].runs, opened[key].unread
+        job.workers = [worker for worker in workers if key in worker.jobs]
+        job.worker_left = max(job.history.worker_left, deaths.get(key, 0.0))
+        job.saturated = [worker for worker in workers if key in worker.saturated]
+        job.outbox = submitted.get(key)
+        job.in_grace_period = in_grace_period
+        job.duplicates = [each for each in duplicates if each.job == key]
+        job.unreadable = unreadable.get(key)
+        await _add_newest_run(storage, job)
+    await _add_hanging_calls(storage, jobs)
+    await _add_incident(storage, jobs.values())
+    return sorted(jobs.values(), key=lambda job: job.name)
+
+
+async def _add_incident(storage: JobStorage, jobs: Iterable[JobStatus]) -> None:
+    """An incident is a problem of the store, so the work that it holds must not also count as late."""
+    with contextlib.suppress(Unavailable):
+        found = await storage.read_incidents()
+        holds_schedules = for_schedules(found, storage.backend.promises).open is not None
+        for job in jobs:
+            holds = (holds_schedules and job.about.kind == "schedule") or any(run.work.held for run in job.open)
+            job.held_until = math.inf if found.open and holds else found.answered_at
+
+
+async def _read_each(storage: JobStorage, kind: type[S], name: str | None, problems: UnreadableRecords) -> dict[str, S]:
+    if name is None:
+        return await storage.read_all(kind, problems)
+    try:
+        found = await storage.read(kind, name)
+    except Unreadable as error:
+        problems.append((name_slot(name), error))
+        return {}
+    return {} if found is None else {name_slot(name): found}
+
+
+async def _read_workers(storage: JobStorage) -> tuple[list[WorkerRecord], dict[str, float]]:
+    """Return the live workers, and by job the time of the latest death that no other worker has dealt with."""
+    records, live = await storage.workers(), await storage.live_workers()
+    workers = [worker for lease, worker in sorted(records.items()) if lease in live]
+    served = {job for worker in workers for job in worker.jobs.items()}
+    missed = [worker for worker in records.values() if worker.jobs.items() - served]
+    deaths: dict[str, float] = {}
+    for worker in sorted(missed, key=lambda each: each.revision)[-DEAD_WORKERS_READ:]:
+        ended = await storage.lease_ended_at(worker.lease)
+        deaths.update({job: max(ended, deaths.get(job, 0.0)) for job in worker.jobs})
+    return workers, deaths
+
+
+async def _outbox_backlog(storage: JobStorage, name: str | None) -> dict[str, tuple[int, float]]:
+    outbox = storage.backend.outbox
+    backlog = {} if outbox is None else await storage.call_outbox(outbox.backlog)
+    return {job: rows for job, rows in backlog.items() if name in (None, job)}
+
+
+async def _add_hanging_calls(storage: JobStorage, jobs: Mapping[str, JobStatus]) -> None:
+    for lease in await storage.hanging_calls():
+        if (key := keys.job_of(lease.name)) in jobs:
+            jobs[key].hanging.setdefault(str(lease.metadata.get("id")), []).append(lease)
+
+
+async def _add_newest_run(storage: JobStorage, job: JobStatus) -> None:
+    """Add the newest scheduled run to the in-memory history, in case its worker died before recording it there."""
+    newest = job.cursor.newest
+    if newest and newest not in {each.id for each in job.history.runs} | {run.id for run in job.open}:
+        try:
+            run = await storage.peek(run_key(name_slot(job.name), newest))
+        except Unreadable as error:
+            job.unreadable = error.detail
+        else:
+            if run is not None and run.finished and not run.stub:
+                job.history.add(states.summary(run))
+
+
+async def count_items(storage: JobStorage, job: str, loops: Sequence[StoredRun | Summary]) -> dict[str, ItemCounts]:
+    """Return the outcomes of the items of these loops, by loop id. Items that succeeded at once are not read."""
+    if not loops:
+        return {}
+    since = min((loop.execution.began if isinstance(loop, StoredRun) else loop.began) or 0.0 for loop in loops)
+    by_loop: defaultdict[str, list[StoredRun]] = defaultdict(list)
+    # The end of an item is rounded to a millisecond.
+    for run in await listing.troubled_items(storage, job, since - 0.001, ITEMS_READ):
+        if run.item is not None:
+            by_loop[run.item.loop].append(run)
+    return {loop.id: _item_counts(_progress(loop), by_loop[loop.id]) for loop in loops}
+
+
+def _progress(loop: StoredRun | Summary) -> LoopProgress:
+    if isinstance(loop, StoredRun):
+        return loop.loop or LoopProgress("run")
+    return LoopProgress("run", items=loop.items, skipped=loop.items_skipped, unfinished=loop.items_split)
+
+
+def _item_counts(loop: LoopProgress, items: Sequence[StoredRun]) -> ItemCounts:
+    def outcome(run: StoredRun) -> str:
+        if run.state == "running" and not run.failures:
+            return "running"
+        return "retrying" if run.state in ("ready", "running", "waiting") else run.state
+
+    counts = Counter(map(outcome, items))
+    counts["unknown"] = max(0, loop.unfinished - len(items))
+    # ``loop.items`` does not include the pending items yet.
+    not_done = sum(run.state != "done" and run.item is not None and run.item.value not in loop.pending for run in items)
+    counts["done"] = max(0, loop.items - loop.skipped - not_done - counts["unknown"])
+    return ItemCounts(skipped=loop.skipped, **counts)
+
+
+async def read_failures(storage: JobStorage, name: str) -> list[RunFailure]:
+    """Return the last failure of each stored run, newest first. This reads all of the job's runs."""
+    # Celery beat and APScheduler entries have a history but no run records.
+    history = await storage.read(JobHistory, name) or JobHistory()
+    found = _failures_in(name, history)
+    opened = [run for job in (await listing.open_runs(storage, name_slot(name))).values() for run in job.runs]
+    for run in [*await listing.finished_runs(storage, name_slot(name)), *opened]:
+        found.update((run.id, last) for last in _failures_of(run)[-1:])
+    return sorted(found.values(), key=lambda each: (each.at, each.id), reverse=True)
+
+
+def _failures_in(name: str, history: JobHistory) -> dict[str, RunFailure]:
+    found: dict[str, RunFailure] = {}
+    for each in history.runs:
+        if each.state == "failed" and each.error:
+            last = history.failures and history.failures.last
+            traceback = last.traceback if last and last.at == each.ended else None
+            found[each.id] = RunFailure(
+                name, each.id, "failed", moment(each.ended), each.node_id, each.error, traceback
+            )
+    return found
+
+
+def group_failures(failures: Iterable[RunFailure], utc_offset_s: float = 0.0) -> list[list[RunFailure]]:
+    """Group failures by day, exception type and traceback, so that one frequent error does not hide the others."""
+    groups: dict[object, list[RunFailure]] = {}
+    for each in failures:
+        day = (each.at.timestamp() + utc_offset_s) // 86_400
+        groups.setdefault((day, each.error.partition(":")[0], each.traceback), []).append(each)
+    return list(groups.values())
+
+
+# Conversion to the public dataclasses.
+
+
+def _doubt(job: str, id: str, step: str, key: str, call: Intent) -> Doubt:
+    return Doubt(step, key, call.token, call.node_id, moment(call.sent), job, id)
+
+
+def open_call(run: StoredRun) -> Doubt | None:
+    """Return the run's most recent call whose outcome is unknown, or None."""
+    found = run.work.open_step()
+    return found and _doubt(run.job, run.id, found[0], found[1].key, found[1].intents[-1])
+
+
+def duplicate_call(duplicate: Duplicate) -> Doubt:
+    return _doubt(duplicate.job, duplicate.id, duplicate.step, duplicate.key, duplicate.call)
+
+
+def kept_of(run: StoredRun) -> Kept:
+    return "outcome" if run.stub else "summary" if run.trimmed else "all"
+
+
+def steps_of(run: StoredRun) -> tuple[StepState, ...]:
+    return tuple(
+        StepState(
+            name,
+            "done" if step.done else "unknown" if step.intents else "not_done",
+            step.key,
+            step.done and not step.result_missing and not run.trimmed,
+            unpack(step.result),
+        )
+        for name, step in run.work.steps.items()
+    )
+
+
+def _failures_of(run: StoredRun) -> tuple[RunFailure, ...]:
+    found = [
+        RunFailure(run.job, run.id, run.state, moment(each.at), each.node_id, each.error, None) for each in run.failures
+    ]
+    return (*found[:-1], *(replace(last, traceback=run.traceback) for last in found[-1:]))
+
+
+def run_state(run: StoredRun, item_counts: ItemCounts | None = None) -> RunState:
+    return RunState(
+        run.job,
+        run.id,
+        run.state,
+        run.version,
+        run.work.attempts,
+        run.loop.after if run.loop else None,
+        run.error,
+        open_call(run) if run.state in ("in_doubt", "failed", "cancelled") else None,
+        None if run.finished else moment(run.created),
+        moment(run.wake_at) if run.state in ("scheduled", "waiting") and run.wake_at else None,
+        run.traceback,
+        run.loop.items if run.loop else 0,
+        item_counts if run.loop else None,
+        args=tuple(unpack(run.args)) if kept_of(run) == "all" else None,
+        steps=steps_of(run),
+        failures=_failures_of(run),
+        ended=None if run.ended is None or run.stub else moment(run.ended),
+        kept=kept_of(run),
+    )
+
+
+async def read_run(storage: JobStorage, job: str, id: str, *, items: bool = True) -> RunState | None:
+    """Return the state of a run, or with ``items`` also of an item. Return None if the id is unknown or has expired."""
+    if items:
+        run = await listing.read_record(storage, job, id)
+    elif (run := await storage.peek(run_key(job, id))) is not None:
+        run = await listing.for_display(storage, replace(run, id=id))
+    if run is None:
+        return None
+    return run_state(run, (await count_items(storage, run.job, [run] if run.loop else [])).get(run.id))
+
+
+def job_state(job: JobStatus) -> JobState:
+    about, failures = job.about, job.history.failures
+    scheduled = [*_open_scheduled_runs(job), *_finished_scheduled_runs(job)]
+    return JobState(
+        about.name,
+        about.kind,
+        about.times,
+        None if job.next_ms is None else moment(job.next_ms / 1000),
+        job.control.paused,
+        job.control.below,
+        job.has_request,
+        about.version,
+        tuple(sorted(scheduled, key=lambda run: (run.began, run.due), reverse=True)[:HISTORY_LENGTH]),
+        tuple(run_state(run, job.item_counts.get(run.id)) for run in job.open),
+        next((run.error for run in reversed(job.open) if run.error), failures.last.error if failures else None),
+        tuple(SkippedTimes(at(each.first_ms), at(each.last_ms), each.reason) for each in job.cursor.skipped),
+        tuple(worker.node_id for worker in job.workers),
+    )
+
+
+def _open_scheduled_runs(job: JobStatus) -> Iterable[ScheduledRun]:
+    for run in job.open:
+        if run.origin.due_ms is not None and run.item is None:
+            lost = run.origin.single_attempt and run.state == "ready" and run.work.attempts > 0
+            began = moment(run.execution.began or run.created)
+            yield ScheduledRun(
+                moment(run.origin.due_ms / 1000),
+                began,
+                None,
+                "unknown" if lost else run.state,
+                run.execution.node_id or "",
+                run.execution.token,
+                run.error,
+                item_counts=job.item_counts.get(run.id),
+            )
+
+
+def _finished_scheduled_runs(job: JobStatus) -> Iterable[ScheduledRun]:
+    for each in job.history.runs:
+        if each.due_ms is not None:
+            outcome: State | Literal["completed", "sent"] = "completed" if each.state == "done" else each.state
+            times = (moment(each.due_ms / 1000), moment(each.began or each.ended), moment(each.ended))
+            yield ScheduledRun(
+                *times, outcome, each.node_id or "", each.token, each.error, job.item_counts.get(each.id)
+            )

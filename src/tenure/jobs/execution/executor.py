@@ -1,0 +1,270 @@
+"""The stages of an attempt, which every kind of run goes through. All of this runs on the I/O thread.
+
+1. ``holding``: acquire the job's resources, if it has any.
+2. ``check_claimable``: is the run due, and may this worker have it?
+3. ``claim_run``: write this worker into the run's record, which fails if another worker was faster.
+4. ``execute``: call the job's function on its runner, and save the outcome.
+
+The attempt of a loop has its own body in place of the function. See ``items.py``.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from functools import partial
+from typing import Final, Literal, NamedTuple
+
+from tenure.core.lease_state import TIMED_OUT
+from tenure.electors.context import AnyLease
+from tenure.jobs.attempt import hanging
+from tenure.jobs.attempt.calls import job_function
+from tenure.jobs.attempt.claim import Claim, ClaimLost, EndAttempt, Worker
+from tenure.jobs.attempt.rescue import has_ended, rescue
+from tenure.jobs.attempt.runners import Runner
+from tenure.jobs.attempt.supervisor import CallSupervisor
+from tenure.jobs.definition import Definition
+from tenure.jobs.model import incidents, states
+from tenure.jobs.model.logs import call_of
+from tenure.jobs.model.records import Cursor, Owner, StoredRun
+from tenure.jobs.model.times import run_id
+from tenure.jobs.storage import key_of
+from tenure.jobs.storage.access import StillWanted
+from tenure.observe.jobs import log_fields
+from tenure.runtime import logs
+from tenure.runtime.errors import CoordinationError, VersionConflictError
+
+log = logs.Logger(__name__)
+
+# How long a run that may be killing its workers waits if this process is already executing another one.
+DANGEROUS_RETRY_S: Final = 5.0
+BLOCKED: Final = (
+    "this worker's lease was not renewed in time. Unless the backend was unreachable, a call may have blocked the "
+    "process, such as C code that holds the GIL: increase lease_time, or make that call in a subprocess"
+)
+
+Outcome = EndAttempt | ClaimLost | None
+"""Why an attempt ended early, or None if it completed the run."""
+LoopBody = Callable[[CallSupervisor], Awaitable[EndAttempt | None]]
+
+
+class Disposition(NamedTuple):
+    """The result of trying to make an attempt.
+
+    Attributes:
+        kind: ``"attempted"`` if the worker made one. ``"taken"`` if the run has changed or is held by ``owner``.
+            ``"not_now"`` if it is not due, is paused or needs a newer job version. ``"blocked"`` if the job's resources
+            are held elsewhere, so none of its runs can start. ``"idle"`` if no run is due.
+        again_in_s: when the next run of the queue is due, as far as this turn has seen.
+    """
+
+    kind: Literal["attempted", "taken", "not_now", "blocked", "idle"]
+    owner: Owner | None = None
+    again_in_s: float = math.inf
+
+
+async def check_claimable(job: Definition, worker: Worker, run: StoredRun) -> Disposition | None:
+    """Return the reason why this worker cannot claim the run, or None if it can. A dead owner is removed first."""
+    storage, due = job.io, states.ready_at(run)
+    if due is None or await _end_bypass(job, run):
+        return Disposition("taken")
+    if due > (storage.earliest() if run.state == "scheduled" else storage.now()) or not may_claim(job, run):
+        return Disposition("not_now")
+    if (owner := run.owner) is not None:
+        is_own = owner.name == worker.lease.name
+        if worker.is_executing(run.key) if is_own else not await has_ended(storage, owner):
+            return Disposition("taken", owner)
+        if not await rescue(storage, run, worker.lease.name):
+            return Disposition("not_now")
+    return await _verify_origin(job, run) if run.origin.unverified else None
+
+
+async def _end_bypass(job: Definition, run: StoredRun) -> bool:
+    """Return a run that bypassed an earlier pause to its usual queue, from which a paused job takes nothing."""
+    bypassed, paused_since = run.origin.bypassed_pause, job.io.control(job.name).paused_since_ms
+    if bypassed is None or run.owner is not None or (paused_since or 0) <= bypassed:
+        return False
+    run.origin.bypassed_pause = None
+    with contextlib.suppress(VersionConflictError):
+        await job.io.save(run)
+    return True
+
+
+def may_claim(job: Definition, run: StoredRun) -> bool:
+    """Return whether this worker's job version, pauses and incidents allow claiming the run when it is due."""
+    if run.work.held and job.has_incident:
+        return False
+    return run.version <= job.version and not job.io.control(job.name).blocks_run(
+        job.version, run.origin.bypassed_pause
+    )
+
+
+async def _verify_origin(job: Definition, run: StoredRun) -> Disposition | None:
+    """Discard a scheduled run if a stale worker recreated it.
+
+    A worker that freezes just before creating a run can later recreate one that has long since been finished and
+    deleted. This is detectable because the periodic cleanup never deletes the newest scheduled run.
+    """
+    cursor = await job.io.read(Cursor, job.name) or Cursor()
+    if cursor.newest == run.id:
+        return None
+    if not cursor.has_passed(run.origin):
+        # The worker that created the run has not advanced the schedule's cursor yet.
+        return Disposition("not_now") if job.plan is not None else None
+    await job.io.discard(run.key, run.revision)
+    return Disposition("taken")
+
+
+@contextlib.asynccontextmanager
+async def holding(
+    job: Definition, names: Sequence[str], wait_time: float, wanted: StillWanted = lambda: True
+) -> AsyncIterator[list[AnyLease] | None]:
+    """Hold leases on all ``names`` during the block. Yields None if they cannot all be acquired.
+
+    Waiting for one lease can keep other processes from acquiring the rest. The wait is therefore aborted when the job
+    is closed, or when ``wanted`` returns False.
+    """
+    held = await job.io.acquire_all(names, job.lease_time, wait_time, lambda: not job.stopping.is_set() and wanted())
+    try:
+        yield held
+        for lease in reversed(held or ()):
+            if not hanging.is_kept(job, lease):
+                await job.io.release(lease)
+    finally:
+        # A coroutine that is being closed must not await.
+        for lease in held or ():
+            hanging.release_when_free(job, lease)
+
+
+async def claim_run(
+    job: Definition, worker: Worker, run: StoredRun, resources: Sequence[AnyLease]
+) -> Claim | Disposition:
+    """Claim a run that is new or has passed ``check_claimable``. The caller must ``close`` the claim."""
+    storage = job.io
+    await storage.refresh_controls(worker.controls_age_s)
+    # This raises during the grace period after a crash or failover, in which an attempt could not begin.
+    await storage.incidents()
+    hanging_s = await hanging.delay_s(job, run)
+    if not worker.accepts_work(job) or not may_claim(job, run):
+        return Disposition("not_now")
+    if any(lease.confidence == "lost" for lease in (worker.lease, *resources)):
+        return Disposition("not_now")
+    if (delay_s := hanging_s or _quarantine_s(job, run)) and not states.is_exhausted(run, job.retry):
+        with contextlib.suppress(VersionConflictError):
+            await storage.apply(run, states.held_back(run, storage.now() + delay_s, hangs=bool(hanging_s)))
+        return Disposition("taken")
+    claim = Claim(job, worker, run, resources)
+    try:
+        await claim.begin()
+    except BaseException as error:
+        claim.settled = isinstance(error, VersionConflictError)
+        claim.close()
+        if claim.settled:
+            return Disposition("taken")
+        raise
+    return claim
+
+
+def _quarantine_s(job: Definition, run: StoredRun) -> float:
+    """Return how long to delay a run that may be killing its workers, or 0 if it may start."""
+    if not states.may_kill_worker(run):
+        return 0.0
+    delay_s = job.retry.delay_after_deaths(run.work.deaths, job.io.random()) if run.work.interrupted else 0.0
+    others = (each for key, each in job.io.shared.dangerous.items() if key != key_of(run))
+    return delay_s or (DANGEROUS_RETRY_S if any(map(states.may_kill_worker, others)) else 0.0)
+
+
+async def execute(
+    claim: Claim, runner: Runner, succeeded: Callable[[], object], loop_body: LoopBody | None = None
+) -> Outcome:
+    """Make the attempt and save its outcome. May raise Crashed and CoordinationError.
+
+    ``succeeded`` is called as soon as the function has returned, so the next run need not wait for the final write.
+    """
+    job, run, storage = claim.job, claim.run, claim.storage
+    job.attempts_since_sweep += 1
+    try:
+        # The store may have lost writes between the read and the claim.
+        known = await storage.incidents(for_schedule=job.single_attempt)
+        claim.exposure = incidents.exposure(run, known, storage.control(job.name).scanned_at, job.retention)
+        supervisor = CallSupervisor(claim, runner)
+        if (ended := await _call(supervisor, loop_body)) is None:
+            succeeded()
+            await claim.end(states.completed())
+        else:
+            await supervisor.notify_failure(run.work, ended, partial(claim.end, ended.transition, ended.logged_cause))
+    except ClaimLost as lost:
+        await _report_interruption(claim, lost)
+        return lost
+    with contextlib.suppress(CoordinationError):
+        if not run.finished and run.work.open_step():
+            # If the pending step's outcome was reported while this worker held the run, it was not applied.
+            await storage.wake_if_resolved(claim.key)
+        if run.finished and run.origin.due_ms is not None and run.item is None:
+            await storage.record_history(job.name)
+    return ended
+
+
+async def _call(supervisor: CallSupervisor, loop_body: LoopBody | None) -> EndAttempt | None:
+    claim = supervisor.claim
+    job, run = claim.job, claim.run
+    if claim.exposure and (transition := _after_lost_writes(claim)) is not None:
+        return EndAttempt(transition)
+    if (refusal := _refusal(job, run)) is not None:
+        return EndAttempt(states.rejected(run, refusal))
+    if run.origin.loop and loop_body is not None and not claim.exhausted:
+        return await loop_body(supervisor)
+    return await supervisor.call(run.work, job_function)
+
+
+def _after_lost_writes(claim: Claim) -> states.Transition | None:
+    """Return how the attempt must end if an incident forbids calling the run's function."""
+    run = claim.run
+    verdict = incidents.verdict(claim.exposure, single_attempt=run.origin.single_attempt)
+    if verdict == "hold":
+        return states.held(run, counted=not claim.exhausted)
+    if verdict == "fail":
+        since = run_id(int(claim.exposure[0].since) * 1000)
+        return states.rejected(run, f"this run may have run already, because the store has lost writes since {since}")
+    return states.cancelled() if verdict == "cancel" else None
+
+
+def _refusal(job: Definition, run: StoredRun) -> str | None:
+    """Return an error message if it is unsafe to call the job's function for this run, or None."""
+    origin, advice = run.origin, "deploy the old code to finish it, or cancel it"
+    if origin.single_attempt != job.single_attempt:
+        was, now = ("a schedule", "a job") if origin.single_attempt else ("a job", "a schedule")
+        return f"this run belongs to {was}, but {job.name!r} is now {now}: {advice}"
+    if origin.loop is None:
+        origin.loop = job.each is not None
+    if (origin.loop or run.item is not None) != (job.each is not None):
+        was, now = ("with", "has no each=") if job.each is None else ("without", "is a loop")
+        return f"this run was submitted {was} each=, but the job now {now}: {advice}"
+    return None
+
+
+async def _report_interruption(claim: Claim, lost: ClaimLost) -> None:
+    own = claim.run
+    # Only the Raft client can detect a stalled process. Other backends just report that the lease expired.
+    hint = f" hint={BLOCKED}" if claim.worker.lease.lost.reason in TIMED_OUT else ""
+    log.warning(
+        "job.interrupted name=%s id=%s token=%d reason=%s%s", own.job, own.id, claim.token, lost, hint,
+        extra=log_fields(call_of(own, own.work)),
+    )  # fmt: skip
+    if own.origin.single_attempt and own.state == "done":
+        await _report_late_success(claim)
+
+
+async def _report_late_success(claim: Claim) -> None:
+    """Mark a schedule's run as done if it succeeded after its worker had lost its lease.
+
+    This can happen during a database restart. Without the correction, an operator might repeat the run.
+    """
+    storage, own = claim.storage, claim.run
+    while (run := await storage.peek(claim.key)) is not None and run.instance == own.instance:
+        with contextlib.suppress(VersionConflictError):
+            if run.state not in ("done", "cancelled"):
+                await storage.apply(run, states.completed_late())
+                await storage.record_history(own.job)
+            return

@@ -1,0 +1,108 @@
+"""The ways in which a worker starts attempts. All of this runs on the I/O thread."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final
+
+from tenure.core.index import Want
+from tenure.electors.context import AnyLease
+from tenure.jobs.attempt.claim import LEASE_WAIT_S, Claim, ClaimLost, Worker
+from tenure.jobs.attempt.runners import Runner
+from tenure.jobs.definition import Definition
+from tenure.jobs.execution.executor import Disposition, check_claimable, claim_run, execute, holding, may_claim
+from tenure.jobs.execution.items import run_items, run_loop
+from tenure.jobs.execution.slots import Slot
+from tenure.jobs.model import states
+from tenure.jobs.model.records import StoredRun
+from tenure.jobs.storage import keys, queues, readable_runs
+
+# How often a turn that waits for its leases checks whether it still has a run to execute.
+WAITING_POLL_S: Final = 2.0
+
+
+async def attempt(
+    job: Definition,
+    worker: Worker,
+    runner: Runner,
+    run: StoredRun,
+    resources: Sequence[AnyLease] = (),
+    slot: Slot | None = None,
+) -> Disposition:
+    """Make one attempt of a run that is new or has just been read, if this worker can claim it.
+
+    Raises CoordinationError if the backend cannot be reached to check that. ``slot`` is freed as soon as the function
+    has succeeded. Only a first attempt is claimed before its slot is granted.
+    """
+    if slot is not None and run.work.attempt and not await slot.wait():
+        return Disposition("not_now")
+    if run.revision and (refusal := await check_claimable(job, worker, run)) is not None:
+        return refusal
+    if not isinstance(claim := await claim_run(job, worker, run, resources), Claim):
+        return claim
+    try:
+        if slot is not None and not slot.granted and not (await slot.wait() and _may_still_start(claim)):
+            await _unclaim(claim)
+            return Disposition("taken")
+        await execute(claim, runner, (lambda: None) if slot is None else slot.free, run_loop)
+    finally:
+        claim.close()
+    return Disposition("attempted")
+
+
+def _may_still_start(claim: Claim) -> bool:
+    return claim.worker.accepts_work(claim.job) and may_claim(claim.job, claim.run) and not claim.needs_check
+
+
+async def _unclaim(claim: Claim) -> None:
+    """Return a run that has never started to its place in the queue."""
+    states.never_started(claim.run)
+    with contextlib.suppress(ClaimLost):
+        await claim.end(states.handed_back(claim.run))
+
+
+async def take_turn(job: Definition, worker: Worker, runner: Runner, kind: queues.RunKind) -> Disposition:
+    """Acquire the job's leases, and then execute its next run, or the items that are due for a retry.
+
+    Only the holder of the leases takes runs from the queue, so they start in order, whichever worker gets each turn.
+    """
+    storage = job.io
+    await storage.refresh_controls(worker.controls_age_s)
+    names = job.resources or ((keys.retries_lease_name(job.name),) if kind == "item" else ())
+    wait_s = worker.resource_wait_s if job.shares_resources else LEASE_WAIT_S
+    async with holding(job, names, 0.0 if worker.direct else wait_s, _is_still_due(job, kind)) as held:
+        if held is None:
+            return Disposition("blocked")
+        if not (due := job.due_queues(kind)):
+            return Disposition("idle")
+        if kind == "item":
+            return await run_items(job, worker, runner, held if job.resources else ())
+        return await _attempt_next(job, worker, runner, held, Want("", due, job.version, 1))
+
+
+async def _attempt_next(
+    job: Definition, worker: Worker, runner: Runner, held: Sequence[AnyLease], want: Want
+) -> Disposition:
+    (taken,) = await job.io.take([want])
+    for run in readable_runs(taken.records):
+        return (await attempt(job, worker, runner, run, held))._replace(again_in_s=taken.next_in_s)
+    # An unreadable run stays reserved for a moment, so the next turn gets the run behind it.
+    return Disposition("taken") if taken.records else Disposition("idle", again_in_s=taken.next_in_s)
+
+
+def _is_still_due(job: Definition, kind: queues.RunKind) -> Callable[[], Awaitable[bool]]:
+    """Return a check for a waiting turn, whose runs may be paused, cancelled or executed elsewhere in the meantime."""
+    storage = job.io
+    control, asked_at = storage.control(job.name), storage.monotonic()
+
+    async def check() -> bool:
+        nonlocal asked_at
+        if storage.monotonic() - asked_at >= WAITING_POLL_S:
+            asked_at = storage.monotonic()
+            (taken,) = await storage.take([Want("", job.due_queues(kind), job.version, 0)])
+            if taken.next_in_s > 0:
+                return False
+        return storage.control(job.name) == control
+
+    return check

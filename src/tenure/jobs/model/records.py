@@ -1,0 +1,636 @@
+"""Dataclasses for the records that jobs store in the backend. This module does no I/O.
+
+Timestamps are in seconds since the Unix epoch, or in milliseconds if the name ends in ``_ms``. See ``storage/keys.py``
+for the key layout and ``states.py`` for the state machine of a run.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import traceback
+from dataclasses import dataclass, field
+from typing import Any, ClassVar, Final, Literal
+
+from tenure.core.codec import NOT_STORED
+from tenure.jobs.model.codec import Part, Stored
+from tenure.jobs.model.values import Item
+
+State = Literal["scheduled", "ready", "running", "waiting", "in_doubt", "failed", "done", "cancelled"]
+Kind = Literal["job", "schedule", "celery", "apscheduler"]
+OncePer = Literal["run", "item"]
+SkipReason = Literal["paused", "missed", "lost_writes"]
+
+RESULT_MAX_BYTES: Final = 4096
+# The value stored for ``at_least_once`` and ``key_ttl=math.inf``, because JSON cannot represent infinity.
+FOREVER_S: Final = 316_224_000_000
+ERROR_MAX_CHARACTERS: Final = 300
+TRACEBACK_MAX_CHARACTERS: Final = 3000
+_OMITTED: Final = "  ... {} frames omitted ...\n"
+HISTORY_LENGTH: Final = 20
+SKIPS_KEPT: Final = 50
+PAUSES_KEPT: Final = 50
+MAKE_UP_MAX: Final = 100
+# A run is not retried while this many of its abandoned calls still hang.
+HANGING_MAX: Final = 2
+LATE_AFTER_S: Final = 600.0
+_INTERNAL_MODULES: Final = ("tenure.jobs.", "tenure.integrations.", "tenure.runtime.")
+
+_PASSWORD: Final = re.compile(
+    r"(://[^\s:/@]*:)\S+(?=@)|((?:password|passwd|pwd|secret|token|key)=)[^\s&;'\"]+", re.IGNORECASE
+)
+# A message may have been truncated in the middle of a password.
+_CUT_PASSWORD: Final = re.compile(r"(://[^\s:/@]*:)(?!\d+(?:\W|$))[^\s@]+$")
+
+
+def error_text(text: str) -> str:
+    """Truncate an error message and mask passwords before it is stored, since it may contain a database URL."""
+    text = _PASSWORD.sub(lambda found: f"{found[1] or found[2]}***", text[: 4 * ERROR_MAX_CHARACTERS])
+    return _CUT_PASSWORD.sub(r"\1***", text[:ERROR_MAX_CHARACTERS]).encode(errors="replace").decode()
+
+
+def describe(error: BaseException) -> str:
+    try:
+        return error_text(f"{type(error).__name__}: {error}")
+    except Exception:
+        return type(error).__name__
+
+
+def traceback_of(error: BaseException) -> str:
+    """Format the frames of a traceback as file, line and function, without source code or values.
+
+    Frames from tenure's job engine are omitted unless there are no others. A long traceback keeps both of its ends,
+    because the outermost frames are the user's code and the innermost ones show where the error was raised.
+    """
+    every = list(traceback.walk_tb(error.__traceback__))
+    others = [each for each in every if not str(each[0].f_globals.get("__name__")).startswith(_INTERNAL_MODULES)]
+    frames = [
+        f'  File "{frame.f_code.co_filename}", line {line}, in {frame.f_code.co_name}\n'
+        for frame, line in others or every
+    ]
+    text = "".join(frames).encode("ascii", "replace").decode()
+    if len(text) <= TRACEBACK_MAX_CHARACTERS:
+        return text
+    half = (TRACEBACK_MAX_CHARACTERS - len(_OMITTED.format(len(frames)))) // 2
+    outer, inner = text[:half].splitlines(True)[:-1], text[-half:].splitlines(True)[1:]
+    return "".join([*outer, _OMITTED.format(len(frames) - len(outer) - len(inner)), *inner])
+
+
+# Records that describe a single run and its steps.
+
+
+@dataclass
+class Owner(Part):
+    """The lease of the worker that has claimed a run. The claim ends when this lease ends."""
+
+    name: str
+    token: int
+
+
+@dataclass
+class Intent(Part):
+    """Records that a step is about to make its call. ``token`` identifies that call."""
+
+    token: int
+    node_id: str
+    sent: float
+
+
+@dataclass
+class Step(Part):
+    """The stored state of one step of a run or loop item.
+
+    Attributes:
+        version: the job version that last called the step.
+        new_keys: how many times an operator has requested a new idempotency key.
+        intents: the calls whose outcome is unknown, oldest first.
+        key_ttl: the shortest ``key_ttl`` used by any of these calls.
+        noticed: when ``lookup`` was first used for the newest of these calls.
+        result_missing: the step is done, but its result could not be stored.
+        first_sent: when the first call was made. Only set if the result is missing and can be fetched by repeating the
+            call with the same key.
+        checked_until: the ``LostPeriod.ended`` of the latest period in which the step is assumed to have made a call.
+    """
+
+    key: str
+    version: int
+    new_keys: int = 0
+    intents: list[Intent] = field(default_factory=list)
+    key_ttl: float = 0.0
+    noticed: float | None = None
+    done: bool = False
+    result: Any = None
+    result_missing: bool = False
+    first_sent: float | None = None
+    checked_until: float = 0.0
+
+    def finish(self, resolution: Resolution) -> None:
+        if resolution.result_missing and resolution.by == "worker" and 0 < self.key_ttl < FOREVER_S:
+            self.first_sent = self.intents[0].sent
+        self.done, self.intents, self.noticed = True, [], None
+        self.result, self.result_missing = resolution.result, resolution.result_missing
+
+
+@dataclass
+class Failure(Part):
+    at: float
+    error: str
+    node_id: str | None = None
+    traceback: str | None = None
+
+
+@dataclass
+class Group(Part):
+    """Base class for a group of a run's fields."""
+
+    # Unlike in ``Part``, this field is compared, because a group that equals its default is not serialized.
+    unknown: dict[str, Any] | None = field(default=None, kw_only=True, metadata=NOT_STORED)
+
+
+@dataclass
+class Origin(Group):
+    """How a run was created.
+
+    Attributes:
+        loop: whether the job had ``each`` when the run was submitted. If None, the next worker decides.
+        single_attempt: the run belongs to a ``tenure.scheduled`` function.
+        due_ms: the scheduled time, for a scheduled run.
+        requested, made_up: the run was created by ``run_now``, as an extra run or for a time that was skipped.
+        bypassed_pause: the start time of the pause that this ``run_now`` run ignores.
+        unverified: the run was created by a schedule, and no worker has checked yet whether it is a stale duplicate of
+            a run that has already finished.
+        outbox_written: when the outbox row was inserted, for a run that was submitted in a transaction.
+        delayed_until: the earliest start of a run that was submitted with a delay, or 0.
+        traceparent: the W3C trace context in which the run was submitted.
+    """
+
+    loop: bool | None = False
+    single_attempt: bool = False
+    due_ms: int | None = None
+    requested: bool = False
+    bypassed_pause: int | None = None
+    unverified: bool = False
+    outbox_written: float | None = None
+    delayed_until: float = 0.0
+    traceparent: str | None = None
+    made_up: bool = False
+
+
+@dataclass
+class Work(Group):
+    """The progress of the job's function, across all attempts of a run. Progress means completing a step or an item.
+
+    Attributes:
+        attempts: the number of attempts started since the last progress. This is what ``max_attempts`` limits.
+        attempt: the total number of attempts started.
+        deaths: how many workers have died during an attempt since the last progress.
+        interrupted: the latest attempt ended with the death of its worker, and no other worker has reacted yet.
+        held: the latest attempt was stopped by an incident, so the run waits for the answer.
+        failing_since: the time of the first failed attempt since the last progress.
+        no_slot_since: since when the attempts have ended because they got no slot of a ``Limit``.
+    """
+
+    steps: dict[str, Step] = field(default_factory=dict)
+    attempts: int = 0
+    attempt: int = 0
+    deaths: int = 0
+    interrupted: bool = False
+    held: bool = False
+    failing_since: float | None = None
+    no_slot_since: float | None = None
+
+    @property
+    def has_missing_result(self) -> bool:
+        return any(step.result_missing for step in self.steps.values())
+
+    def open_step(self) -> tuple[str, Step] | None:
+        """Return the name and state of the step whose outcome is unknown, or None.
+
+        There is at most one, because no other step can start until it is resolved.
+        """
+        return next(((name, step) for name, step in self.steps.items() if step.intents), None)
+
+
+@dataclass
+class Execution(Group):
+    """When the first and the latest attempt began, and the worker and fencing token of the latest one.
+
+    ``has_hung`` is set once a call has been abandoned, after which each claim checks how many still hang.
+    """
+
+    began: float | None = None
+    attempt_began: float | None = None
+    node_id: str | None = None
+    token: int = 0
+    has_hung: bool = False
+
+
+@dataclass
+class LoopProgress(Part):
+    """How far a loop has got. Each of its items is a run of its own.
+
+    Attributes:
+        after: every item up to this one has a run, or was skipped.
+        pending: the items that follow ``after`` and may already have a run.
+        items, skipped: the number of items up to ``after``, and how many of them an earlier loop had already taken.
+        unfinished: the number of items whose first attempt did not complete them.
+        misses, pauses: the number of consecutive such items, and how often the loop has paused because of them.
+        slowed: the loop is waiting to spare an external service or for space, so it still counts as in progress.
+        deaths: how many workers have died in this loop since an item's attempt last ended.
+        cleaned: the loop has finished, and the records of its items may have been deleted.
+        rerun_at: when an operator last made the finished loop start again.
+        counted_through: the furthest that ``after`` had got before that.
+    """
+
+    once_per: OncePer
+    after: Item | None = None
+    pending: list[Item] = field(default_factory=list)
+    items: int = 0
+    skipped: int = 0
+    unfinished: int = 0
+    misses: int = 0
+    pauses: int = 0
+    deaths: int = 0
+    slowed: bool = False
+    cleaned: bool = False
+    rerun_at: float | None = None
+    counted_through: Item | None = None
+
+    def has_counted(self, item: Any) -> bool:
+        """Return whether ``items`` already includes this item if it had a run before the rerun."""
+        with contextlib.suppress(TypeError, ArithmeticError):
+            return self.counted_through is not None and item <= self.counted_through
+        return False
+
+
+@dataclass
+class LoopItem(Part):
+    """The item that a run processes, and the id of the loop that created the run.
+
+    Attributes:
+        loop_created: when that loop was created. The finished items of a loop share this time in the index.
+        released: the run was cancelled only because its loop was, so a rerun or a later loop may continue it.
+    """
+
+    value: Item
+    loop: str
+    once_per: OncePer
+    loop_created: float = 0.0
+    released: bool = False
+
+
+@dataclass
+class StoredRun(Stored):
+    """The stored state of a run, kept from submission until its retention expires.
+
+    Every write is conditional on the record's previous version.
+
+    Attributes:
+        instance: a random id that distinguishes this run from earlier runs with the same id. An item inherits it from
+            its loop.
+        version: the highest job version that has submitted or worked on the run.
+        wake_at: when a delayed or waiting run is due, or when an in-doubt run repeats its lookup.
+        ended: when the run finished.
+        seen: when a later loop last skipped this finished item.
+        failures: the most recent failed attempts, oldest first.
+        trimmed: the run has finished, and its arguments and step results were dropped to save space.
+        first_revision: the version with which the open run, or an item's loop, was created.
+        loop, item: set for a loop that has started, and for one of its items.
+        outcomes_since: for a loop with ``once_per="item"``, see ``sweep.outcomes_since``.
+        key: the key of the record, or an empty string until it is first needed.
+        stub: only the run's identity and outcome are stored, to save space.
+        stub_loop: for the stub of an item with ``once_per="item"``, the key segment of its loop's id.
+    """
+
+    FORMAT: ClassVar[int] = 3
+    OLDEST_FORMAT: ClassVar[int] = 3
+
+    id: str
+    instance: str
+    created: float
+    version: int
+    state: State = "ready"
+    updated: float = 0.0
+    wake_at: float | None = None
+    ended: float | None = None
+    seen: float | None = None
+    owner: Owner | None = None
+    args: list[Any] = field(default_factory=list)
+    error: str | None = None
+    traceback: str | None = None
+    failures: list[Failure] = field(default_factory=list)
+    origin: Origin = field(default_factory=Origin)
+    work: Work = field(default_factory=Work)
+    execution: Execution = field(default_factory=Execution)
+    first_revision: int = 0
+    loop: LoopProgress | None = None
+    item: LoopItem | None = None
+    trimmed: bool = False
+    outcomes_since: float | None = None
+    job: str = field(default="", kw_only=True, compare=False, metadata=NOT_STORED)
+    key: str = field(default="", kw_only=True, compare=False, metadata=NOT_STORED)
+    stub: bool = field(default=False, kw_only=True, compare=False, metadata=NOT_STORED)
+    stub_loop: str = field(default="", kw_only=True, compare=False, metadata=NOT_STORED)
+
+    @property
+    def finished(self) -> bool:
+        """Whether the run has ended permanently.
+
+        This is true for done and cancelled runs, and for failed runs of a schedule. A failed run of a job stays open so
+        that it can be retried.
+        """
+        return self.ended is not None
+
+
+@dataclass
+class Resolution(Stored):
+    """Records whether one call of a step took effect. Once written, a resolution is never overwritten.
+
+    A resolution by a worker covers only that worker's own call. One by an operator or a lookup also covers the step's
+    earlier calls.
+
+    Attributes:
+        run: the key of the run's record. The resolution is kept for as long as that run is open.
+    """
+
+    done: bool
+    by: Literal["worker", "operator", "lookup"]
+    result: Any = None
+    result_missing: bool = False
+    new_key: bool = False
+    run: str = field(default="", compare=False)
+
+
+@dataclass
+class Duplicate(Stored):
+    """A call that may have taken effect in addition to another call of the same step."""
+
+    job: str
+    id: str
+    step: str
+    key: str
+    call: Intent
+    listed: float = 0.0
+
+
+# Records that are not specific to one run, such as a job's registration and history.
+
+
+@dataclass
+class Registration(Stored):
+    """A job's description, as written by the process that registered it most recently.
+
+    Attributes:
+        times: the schedule in human-readable form. Celery beat and APScheduler entries set this, but not ``every_ms``
+            or ``cron``.
+        owner: for a Celery beat or APScheduler entry, the lease name that the scheduler holds.
+    """
+
+    name: str
+    kind: Kind
+    times: str | None = None
+    every_ms: int | None = None
+    cron: str | None = None
+    zone: str = "UTC"
+    jitter_ms: int = 0
+    version: int | None = None
+    owner: str | None = None
+    resources: list[str] = field(default_factory=list)
+    late_after: float = LATE_AFTER_S
+    timeout: float | None = None
+    once_per: OncePer | None = None
+
+
+@dataclass
+class Pause(Part):
+    """A period during which a job was paused. ``end_ms`` is None until the job is resumed."""
+
+    start_ms: int
+    end_ms: int | None = None
+
+
+@dataclass
+class Control(Stored):
+    """The operator commands that apply to a job: pauses, ``run_now`` requests and pending cancellations.
+
+    Attributes:
+        pauses: the most recent pauses, oldest first.
+        below: workers with a job version lower than this are paused.
+        requested_ms: when ``run_now`` was last called for an extra run.
+        make_up_ms: the times that ``run_now`` was asked to make up. Only those that are still skipped count.
+        cancelling: the keys of runs that their workers should cancel, because the operator's own write kept conflicting
+            with the worker's.
+        scanned_at: when the first loop with ``once_per="item"`` after the answer to an incident reached its last item.
+    """
+
+    pauses: list[Pause] = field(default_factory=list)
+    below: int = 0
+    requested_ms: int = 0
+    cancelling: list[str] = field(default_factory=list)
+    make_up_ms: list[int] = field(default_factory=list)
+    scanned_at: float = 0.0
+
+    @property
+    def paused_since_ms(self) -> int | None:
+        return self.pauses[-1].start_ms if self.pauses and self.pauses[-1].end_ms is None else None
+
+    @property
+    def paused(self) -> bool:
+        return self.paused_since_ms is not None
+
+    @property
+    def request_is_paused(self) -> bool:
+        """Whether the current pause began after the last ``run_now`` request, so it applies to that run too."""
+        return self.requested_ms < (self.paused_since_ms or 0)
+
+    def blocks_run(self, version: int, bypassed_pause: int | None = None) -> bool:
+        """Return whether a pause prevents a worker with this job version from executing a run."""
+        return version < self.below or self.paused_since_ms not in (None, bypassed_pause)
+
+
+@dataclass
+class Skip(Part):
+    """An inclusive range of scheduled times that were skipped. A loop that makes one up gets ``outcomes_since``."""
+
+    first_ms: int
+    last_ms: int
+    reason: SkipReason
+    outcomes_since: float | None = None
+
+
+@dataclass
+class Cursor(Stored):
+    """The current position in a job's schedule.
+
+    Attributes:
+        last_ms: every scheduled time up to this one has a run or was skipped.
+        next_ms: the next scheduled time, stored so that readers do not need to evaluate the schedule.
+        followed_ms: the ``Control.requested_ms`` of the last ``run_now`` request for which a run was created.
+        newest: the id of the most recently created run.
+        skipped: the most recent ranges of skipped times, oldest first. A time leaves them when it is made up.
+    """
+
+    last_ms: int = 0
+    next_ms: int | None = None
+    followed_ms: int = 0
+    newest: str | None = None
+    skipped: list[Skip] = field(default_factory=list)
+
+    def has_passed(self, origin: Origin) -> bool:
+        """Return whether the cursor has been advanced to the scheduled or requested run with this origin."""
+        if origin.made_up:
+            return self.skip_of(origin.due_ms or 0) is None
+        return (origin.due_ms or 0) <= (self.followed_ms if origin.requested else self.last_ms)
+
+    def skip_of(self, due_ms: int) -> Skip | None:
+        return next((each for each in self.skipped if each.first_ms <= due_ms <= each.last_ms), None)
+
+    def to_make_up(self, control: Control) -> list[int]:
+        return [due_ms for due_ms in control.make_up_ms if self.skip_of(due_ms) is not None]
+
+
+@dataclass
+class Summary(Part):
+    """A finished run in a job's history. The state ``"sent"`` means that Celery beat sent the task to its broker."""
+
+    id: str
+    state: Literal["done", "cancelled", "failed", "sent"]
+    ended: float
+    began: float | None = None
+    due_ms: int | None = None
+    node_id: str | None = None
+    token: int = 0
+    items: int = 0
+    error: str | None = None
+    items_split: int = 0
+    items_skipped: int = 0
+    traceback: str | None = field(default=None, kw_only=True, compare=False, metadata=NOT_STORED)
+
+
+@dataclass
+class Streak(Part):
+    """A series of consecutive failed runs of a schedule. ``over`` is set when a later run succeeds."""
+
+    count: int
+    first: Failure
+    last: Failure
+    over: bool = False
+
+
+@dataclass
+class JobHistory(Stored):
+    """A job's most recent finished runs, newest first, and its latest failures. Used only for monitoring.
+
+    Attributes:
+        worker_left: when a worker last stopped executing the job, or was found dead.
+    """
+
+    runs: list[Summary] = field(default_factory=list)
+    failures: Streak | None = None
+    worker_left: float = 0.0
+
+    def add(self, run: Summary) -> None:
+        same = [each for each in self.runs if (each.id, each.began) == (run.id, run.began)]
+        # A loop ends a second time after a rerun, and a schedule's function can succeed after its run was failed.
+        if same and run.ended <= same[0].ended and (same[0].state, run.state) != ("failed", "done"):
+            return
+        self.runs = sorted([run, *(each for each in self.runs if each not in same)], key=lambda each: -each.ended)[
+            :HISTORY_LENGTH
+        ]
+        for older in [each for each in self.runs if each.error][HISTORY_LENGTH // 2 :]:
+            # Keep error messages for only half of the history, because long ones could exceed the record size limit.
+            older.error = None
+        self._update_streak(run)
+
+    def _update_streak(self, run: Summary) -> None:
+        streak = self.failures
+        if run.state == "failed":
+            failure = Failure(run.ended, run.error or "", run.node_id, run.traceback)
+            if streak is None or streak.over:
+                self.failures = Streak(1, failure, failure)
+            else:
+                streak.count, streak.last = streak.count + 1, failure
+        elif streak is not None and run.state != "cancelled" and run.ended >= streak.last.at:
+            streak.over = True
+
+
+@dataclass
+class Swept(Stored):
+    """The start time of a job's last periodic cleanup. The record is written before the cleanup deletes anything.
+
+    Attributes:
+        expired_before: an item with ``once_per="item"`` may have been deleted if its retention began before this time.
+    """
+
+    at: float
+    expired_before: float = 0.0
+
+    def may_have_deleted(self, outcomes_since: float | None) -> bool:
+        return outcomes_since is not None and outcomes_since < self.expired_before
+
+    def may_have_deleted_items_of(self, loop: StoredRun) -> bool:
+        """Return whether an outcome that the loop has seen, or would have seen at its own time, may be gone."""
+        return (loop.loop is not None and loop.loop.cleaned) or self.may_have_deleted(loop.outcomes_since)
+
+
+@dataclass
+class RetryPause(Stored):
+    """Slows down the retries of a job's items, whichever worker makes them.
+
+    Attributes:
+        until: no item may be retried before this time.
+        misses, pauses: as in ``LoopProgress``, for consecutive failed retries.
+    """
+
+    until: float = 0.0
+    misses: int = 0
+    pauses: int = 0
+
+
+@dataclass
+class WorkerRecord(Stored):
+    """Advertises the jobs and job versions that a worker executes. Only valid while the worker holds its lease.
+
+    Attributes:
+        fingerprint: a hash of the registrations of those jobs.
+        saturated: the jobs that the worker has stopped executing because too many calls hang, with the number of
+            hanging calls.
+    """
+
+    lease: Owner
+    node_id: str
+    jobs: dict[str, int] = field(default_factory=dict)
+    fingerprint: int = 0
+    saturated: dict[str, int] = field(default_factory=dict)
+
+
+@dataclass
+class LostPeriod(Part):
+    """A period whose writes the store may have lost. See ``tenure.core.backend.Loss`` and ``incidents.py``.
+
+    Attributes:
+        first_version: 0 stands for the version of the record that contains this period.
+        ended: when an operator answered, until which the original store may have been serving.
+    """
+
+    since: float
+    until: float
+    first_version: int = 0
+    ended: float = 0.0
+    copy: bool = False
+
+
+@dataclass
+class IncidentLog(Stored):
+    """What operators have said about the events in which the store may have lost writes.
+
+    Attributes:
+        answered: the ``first_version`` of each of the backend's losses that has an answer.
+        noticed: an unanswered loss that a worker has found, and that the backend does not know.
+        periods: the incidents that were answered as a restore or a copy, oldest first.
+    """
+
+    answered: list[int] = field(default_factory=list)
+    answered_at: float = 0.0
+    noticed: LostPeriod | None = None
+    periods: list[LostPeriod] = field(default_factory=list)

@@ -1,0 +1,145 @@
+"""Serializes application values for storage: run ids, arguments, step results and loop items.
+
+Values are stored as JSON. A ``UUID``, ``Decimal``, ``date`` or ``datetime`` becomes an object with the single key
+``$tenure``.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from datetime import date, datetime, timezone
+from decimal import Decimal
+from typing import Any, Final
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+from tenure.core import arguments
+from tenure.runtime.errors import UsageError
+
+RunId = str | int | UUID
+Item = int | str | UUID | Decimal | date | tuple[Any, ...]
+
+_TAG: Final = "$tenure"
+_ENCODER: Final = json.JSONEncoder(separators=(",", ":"), allow_nan=False, ensure_ascii=False)
+_PLAIN: Final = frozenset((str, int, float, bool, type(None)))
+
+
+def id_text(id: object) -> str:
+    """Convert a run id to the string under which it is stored, so ``17`` and ``"17"`` identify the same run."""
+    if isinstance(id, bool) or not isinstance(id, (str, int, UUID)):
+        raise UsageError(
+            f"run id must be a string, an integer or a UUID, got {type(id).__name__}", 'for example, "order-17"'
+        )
+    if id == "":
+        raise UsageError(f"run id must not be empty, got {arguments.shown(id)}", 'for example, "order-17"')
+    return str.__str__(id) if isinstance(id, str) else str(int(id) if isinstance(id, int) else id)
+
+
+def pack(value: object, what: str, max_bytes: int) -> Any:
+    """Convert ``value`` to its stored form. Raises UsageError if it is not serializable or exceeds ``max_bytes``."""
+    try:
+        text = _ENCODER.encode(tagged(value))
+    except (TypeError, ValueError, RecursionError) as error:
+        raise UsageError(
+            f"{what} cannot be stored: {error}",
+            "use only strings, finite numbers, lists, dicts, UUID, Decimal, date and datetime; "
+            "for other objects, pass their id",
+        ) from None
+    if (size := len(text.encode("utf-8", "surrogatepass"))) > max_bytes:
+        raise UsageError(
+            f"{what} takes {size} bytes as JSON, and the limit is {max_bytes}", "store an id instead of the data"
+        )
+    return json.loads(text)
+
+
+def tagged(value: Any) -> Any:
+    """Replace supported non-JSON values with tagged objects. Other types are left for the JSON encoder to reject."""
+    if type(value) in _PLAIN:
+        return value
+    if isinstance(value, (list, tuple)):
+        return [tagged(each) for each in value]
+    if isinstance(value, dict):
+        if hasattr(type(value), "__getattr__"):
+            raise TypeError(f"a {type(value).__name__} would lose its attributes")
+        entries = {key: tagged(each) for key, each in value.items()}
+        return {_TAG: entries} if _TAG in entries else entries
+    return _tagged_scalar(value)
+
+
+def _tagged_scalar(value: Any) -> Any:
+    if isinstance(value, datetime):
+        zone = value.tzinfo.key if isinstance(value.tzinfo, ZoneInfo) else None
+        return {_TAG: ["datetime", value.isoformat(), *([zone] if zone else [])]}
+    if isinstance(value, date):
+        return {_TAG: ["date", value.isoformat()]}
+    if isinstance(value, (UUID, Decimal)):
+        return {_TAG: ["uuid" if isinstance(value, UUID) else "decimal", str(value)]}
+    return value
+
+
+def unpack(stored: Any) -> Any:
+    """Reverse ``pack``, returning a new copy of the value."""
+    if type(stored) is list:
+        return [unpack(each) for each in stored]
+    if type(stored) is not dict:
+        return stored
+    inner = stored.get(_TAG, stored)
+    if type(inner) is dict:
+        return {key: unpack(each) for key, each in inner.items()}
+    return _PARSERS[inner[0]](*inner[1:])
+
+
+def value_text(value: object) -> str:
+    """Format an argument or a step's result as JSON for display. Types that JSON lacks are shown as strings."""
+    text = json.dumps(value, ensure_ascii=False, default=item_key)
+    # Escape surrogates, and control characters that could disguise the text or change a terminal.
+    return "".join(each if each.isprintable() else json.dumps(each)[1:-1] for each in text)
+
+
+def _datetime(text: str, zone: str | None = None) -> datetime:
+    value = datetime.fromisoformat(text)
+    if zone is not None:
+        # If this machine does not know the time zone or has different rules for it, keep the stored UTC offset.
+        with contextlib.suppress(LookupError):
+            for fold in (0, 1):
+                if (local := value.replace(tzinfo=ZoneInfo(zone), fold=fold)).utcoffset() == value.utcoffset():
+                    return local
+    return value
+
+
+_PARSERS: Final[dict[str, Any]] = {"uuid": UUID, "decimal": Decimal, "date": date.fromisoformat, "datetime": _datetime}
+
+
+def as_item(value: Any) -> Item:
+    """Normalize a loop item to the form in which it is read back from storage. Raises TypeError if it is invalid."""
+    parts = value if isinstance(value, tuple) else (value,)
+    for part in parts:
+        if type(part) not in (int, str) and not isinstance(part, (UUID, Decimal, date)):
+            raise TypeError(type(part).__name__)
+    item: Item = tuple(unpack(tagged(value))) if isinstance(value, tuple) else unpack(tagged(value))
+    return item
+
+
+def load_item(stored: Any) -> Item:
+    value = unpack(stored)
+    return as_item(tuple(value) if type(value) is list else value)
+
+
+def item_key(item: Item | None) -> Any:
+    """Return the JSON value that represents a loop item in idempotency keys.
+
+    Never change this format, because it would change the keys of unfinished runs.
+    """
+    if isinstance(item, tuple):
+        return [item_key(each) for each in item]
+    if isinstance(item, datetime) and item.utcoffset() is not None:
+        return item.astimezone(timezone.utc).isoformat()
+    if isinstance(item, date):
+        return item.isoformat()
+    return str(item) if isinstance(item, (UUID, Decimal)) else item
+
+
+def item_text(item: Item) -> str:
+    """Format a loop item for display. This text also identifies the item's run."""
+    return _ENCODER.encode(item_key(item)) if isinstance(item, tuple) else str(item_key(item))

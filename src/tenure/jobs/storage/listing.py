@@ -1,0 +1,184 @@
+"""Finds runs for display, through the backend's index."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Final
+
+from tenure.core.index import NUMBER_MAX, TAKE_MAX, Indexed, QueueSize
+from tenure.jobs.model import states
+from tenure.jobs.model.records import StoredRun
+from tenure.jobs.model.values import item_text
+from tenure.jobs.storage import JobStorage, UnreadableRecords, keys, queues, readable_runs
+
+# How often a listing reads the queues that keep changing.
+PASSES_MAX: Final = 3
+
+
+@dataclass
+class OpenRuns:
+    """A job's unfinished runs, oldest first, and by state the number of those that were only counted."""
+
+    runs: list[StoredRun] = field(default_factory=list)
+    unread: Counter[str] = field(default_factory=Counter)
+
+
+async def open_runs(
+    storage: JobStorage,
+    job: str = "",
+    *,
+    only: Collection[str] = (),
+    kind: queues.RunKind | None = None,
+    limit: float = math.inf,
+    problems: UnreadableRecords | None = None,
+) -> dict[str, OpenRuns]:
+    """Return the unfinished runs by job name. A run whose worker has died is shown as ready.
+
+    Args:
+        only: skip the queues that cannot hold a run in one of these states.
+        limit: the most runs to read from the front of each queue.
+    """
+
+    def is_wanted(queue: str) -> bool:
+        _, state, its_job, its_kind, _ = queue.split("/")
+        has_state = not only or state in (*only, "running", "forced")
+        return has_state and job in ("", its_job) and kind in (None, its_kind)
+
+    def prefix_of(state: str) -> str:
+        return queues.of_state(state, job, kind) if job else f"{queues.OPEN}{state}/"
+
+    # A page that is not full holds every open run, as of one moment.
+    entries, unread = await storage.index_page(queues.OPEN, ("", 0, ""), TAKE_MAX), Counter[str]()
+    if len(entries) == TAKE_MAX:
+        entries, unread = await _read_queues(storage, is_wanted, prefix_of, limit)
+    runs = list(readable_runs(((each.key, each.record) for each in entries if is_wanted(each.queue)), problems))
+    found: defaultdict[str, OpenRuns] = defaultdict(OpenRuns)
+    for run in sorted(await without_dead_owners(storage, runs), key=lambda run: (run.created, run.id)):
+        found[run.job].runs.append(run)
+    for queue, count in unread.items():
+        _, state, name, _ = queue.split("/", 3)
+        found[name].unread["waiting" if state == "forced" else state] += count
+    return dict(found)
+
+
+async def _read_queues(
+    storage: JobStorage, is_wanted: Callable[[str], bool], prefix_of: Callable[[str], str], limit: float
+) -> tuple[list[Indexed], Counter[str]]:
+    """Return the first records of the wanted queues, and how many more each queue has.
+
+    A run can move to a queue that was already read. So the running ones are read last, and any other queue is read
+    again if its size or its first record has changed.
+    """
+    found: dict[str, Indexed] = {}
+    read: dict[str, QueueSize] = {}
+    for number in range(PASSES_MAX):
+        sizes = {queue: size for queue, size in (await storage.queue_sizes(queues.OPEN)).items() if is_wanted(queue)}
+        changed = {queue.split("/")[1] for queue in sizes if not _is_current(read.get(queue), sizes[queue], limit)}
+        changed.discard("running")
+        if not changed and (number or not sizes):
+            break
+        for prefix in map(prefix_of, (*sorted(changed), "running")):
+            fronts = await _fronts(storage, prefix, limit)
+            read.update({queue: QueueSize(len(entries), entries[0].time) for queue, entries in fronts.items()})
+            found.update((entry.key, entry) for entries in fronts.values() for entry in entries)
+    return list(found.values()), _unread(sizes, found.values(), limit)
+
+
+def _unread(sizes: Mapping[str, QueueSize], found: Iterable[Indexed], limit: float) -> Counter[str]:
+    kept = Counter(entry.queue for entry in found)
+    return +Counter({queue: size.records - kept[queue] for queue, size in sizes.items() if size.records > limit})
+
+
+def _is_current(read: QueueSize | None, size: QueueSize, limit: float) -> bool:
+    return read is not None and (read[:2] == size[:2] or min(read.records, size.records) >= limit)
+
+
+async def _fronts(storage: JobStorage, prefix: str, limit: float) -> Mapping[str, list[Indexed]]:
+    """Read the first records of each queue with this prefix. Short queues share a request."""
+    fronts: defaultdict[str, list[Indexed]] = defaultdict(list)
+    after = ("", 0, "")
+    while True:
+        page = await storage.index_page(prefix, after, TAKE_MAX)
+        for entry in page:
+            if len(fronts[entry.queue]) < limit:
+                fronts[entry.queue].append(entry)
+        if len(page) < TAKE_MAX:
+            return fronts
+        last = page[-1]
+        after = last[:3] if len(fronts[last.queue]) < limit else (last.queue, NUMBER_MAX, "")
+
+
+async def without_dead_owners(storage: JobStorage, runs: list[StoredRun]) -> list[StoredRun]:
+    """Clear the claims of dead workers, in memory only."""
+    owners = {(run.owner.name, run.owner.token): run.owner for run in runs if run.owner is not None}
+    dead = {(owner.name, owner.token) for owner in await storage.unlisted(owners.values())}
+    return [
+        states.without_owner(run) if run.owner and (run.owner.name, run.owner.token) in dead else run for run in runs
+    ]
+
+
+async def finished_runs(storage: JobStorage, job: str) -> list[StoredRun]:
+    """Return the finished runs whose details are stored, oldest first. Of the items, only those that were retried."""
+    shelves: tuple[queues.Shelf, ...] = ("example", "run", "scheduled", "retried")
+    found = {run.id: run for shelf in shelves async for run in storage.runs(queues.kept(job, shelf))}
+    return sorted(found.values(), key=lambda run: run.ended or 0.0)
+
+
+async def troubled_items(storage: JobStorage, job: str, since: float, limit: int) -> list[StoredRun]:
+    """Return the items that are open, and those that were retried or cancelled and have finished since then."""
+    opened = await open_runs(storage, job, kind="item", limit=limit)
+    found = {run.key: run for run in opened.get(job, OpenRuns()).runs}
+    async for page in storage.index_pages(queues.kept(job, "retried"), queues.micros(since), TAKE_MAX):
+        found.update((run.key, run) for run in readable_runs((each.key, each.record) for each in page))
+        if (limit := limit - len(page)) <= 0:
+            break
+    return list(found.values())
+
+
+# Functions that look up a single run.
+
+
+async def read_record(storage: JobStorage, job: str, id: str) -> StoredRun | None:
+    """Read a run or an item for display. If its details were deleted, they may still be kept as an example."""
+    run = await storage.find(job, id)
+    if run is None or run.stub:
+        async for example in storage.runs(queues.kept(job, "example")):
+            if example.id == id and (run is None or run.instance == example.instance):
+                return example
+    return run and await for_display(storage, run)
+
+
+async def read_item(storage: JobStorage, job: str, item: str, loop: str | None) -> StoredRun | None:
+    """Read the newest run of the item with this ``item_text``, or the run that one loop created for it."""
+    runs = {run.instance: run for run in await storage.item_runs(job, item)}
+    async for example in storage.runs(queues.kept(job, "example")):
+        known = runs.get(example.instance)
+        if example.item and item_text(example.item.value) == item and (known is None or known.stub):
+            runs[example.instance] = example
+    for run in sorted(runs.values(), key=lambda run: run.created, reverse=True):
+        its_loop = run.item.loop if run.item else await _loop_of_stub(storage, run, loop)
+        if loop in (None, its_loop):
+            return await for_display(storage, replace(run, id=f"{its_loop}:{item}"))
+    return None
+
+
+async def _loop_of_stub(storage: JobStorage, stub: StoredRun, guess: str | None) -> str:
+    """Return the id of the loop that created an item, or only its start if it was hashed and the loop is gone."""
+    if guess and keys.slot(guess) == keys.loop_slot(stub):
+        return guess
+    loop = await storage.peek(keys.loop_key(stub))
+    return (loop and loop.id) or keys.text_of(keys.loop_slot(stub))
+
+
+async def for_display(storage: JobStorage, run: StoredRun) -> StoredRun:
+    if run.state == "cancelled" and (found := run.work.open_step()) is not None:
+        # Calls that were still in progress when the run was cancelled may have finished since.
+        step = found[1]
+        for intent in list(step.intents):
+            if (resolution := await storage.resolution(run, step.key, intent.token)) is not None:
+                step.intents = [] if resolution.done else [each for each in step.intents if each != intent]
+                step.done |= resolution.done
+    return (await without_dead_owners(storage, [run]))[0]

@@ -1,0 +1,161 @@
+"""Moves log handling off the threads that leases depend on, onto a separate logging thread.
+
+The application's log handlers can block, for example by sending mail or writing to a full pipe. An I/O thread that was
+stuck in a handler could neither renew leases nor report a lost lease in time.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import logging
+import queue
+import threading
+from collections.abc import Callable
+from typing import Final
+
+from tenure.runtime.forks import PerProcess
+from tenure.runtime.threads import DaemonThread
+
+QUEUED_MAX: Final = 10_000
+EXIT_S: Final = 1.5
+
+
+class _LoggingThreadState(threading.local):
+    must_not_block = False
+
+
+_thread_state = _LoggingThreadState()
+
+
+def log_in_background() -> None:
+    """Hand the calling thread's log records to the logging thread from now on, so that handlers cannot block it."""
+    _thread_state.must_not_block = True
+
+
+def emit(log: Callable[[], object]) -> None:
+    """Call a function that runs log handlers, on the logging thread if the current thread must not block."""
+    if not (_thread_state.must_not_block and _threads.get().submit(log)):
+        log()
+
+
+class Logger(logging.Logger):
+    """Creates a module's log records, and passes them to the standard logger of the same name through ``emit``.
+
+    It is not part of the logger hierarchy. The application configures the standard logger as usual.
+    """
+
+    def __init__(self, name: str) -> None:
+        super().__init__(name)
+        self._target = logging.getLogger(name)
+
+    def isEnabledFor(self, level: int) -> bool:
+        # The standard method takes the logging lock, which ``logging.config`` can hold for a long time.
+        target = self._target
+        return not target.disabled and target.manager.disable < level >= target.getEffectiveLevel()
+
+    def handle(self, record: logging.LogRecord) -> None:
+        emit(lambda: self._target.handle(record))
+
+
+logger = Logger(__name__)
+
+
+class BackgroundThread:
+    """Runs calls in order on a separate thread, without blocking the submitter.
+
+    The thread starts with the first call, and exits after ``finish``.
+
+    Args:
+        max_queued: the maximum number of queued calls. Further calls are dropped.
+        report: called with the number of dropped calls before the next call is accepted.
+    """
+
+    def __init__(self, name: str, max_queued: int, report: Callable[[int], object]) -> None:
+        self._name = name
+        self._max_queued = max_queued
+        self._report = report
+        self._calls: queue.SimpleQueue[Callable[[], object] | threading.Event] = queue.SimpleQueue()
+        self._starting = threading.RLock()
+        self._thread: threading.Thread | None = None
+        self._dropped = 0
+
+    @property
+    def is_running(self) -> bool:
+        return self._thread is not None
+
+    def submit(self, call: Callable[[], object]) -> bool:
+        """Queue a call, or drop it if the queue is full. Returns False if the thread could not be started."""
+        if self._calls.qsize() >= self._max_queued:
+            self._dropped += 1
+            return True
+        dropped, self._dropped = self._dropped, 0
+        if dropped:
+            self._report(dropped)
+        with self._starting:
+            if self._thread is None:
+                self._thread = DaemonThread(self._name, self._run)
+                try:
+                    self._thread.start()
+                except RuntimeError:
+                    self._thread = None
+                    return False
+            self._calls.put(call)
+        return True
+
+    def _run(self) -> None:
+        while self._thread is threading.current_thread():
+            call = self._calls.get()
+            if isinstance(call, threading.Event):
+                with self._starting:
+                    if self._calls.empty():
+                        self._thread = None
+                call.set()
+                continue
+            # There is nowhere to report an exception from here, and the remaining calls must still run.
+            with contextlib.suppress(BaseException):
+                call()
+            # Drop the reference, so that the call's objects are not kept alive while the thread is idle.
+            del call
+
+    def finish(self, limit_s: float) -> bool:
+        """Wait up to ``limit_s`` seconds for all queued calls to run, and return whether they did."""
+        reached = threading.Event()
+        with self._starting:
+            thread = self._thread
+            if thread is None:
+                return True
+            self._calls.put(reached)
+        if reached.wait(limit_s) and self._thread is not thread:
+            thread.join()
+        return reached.is_set()
+
+
+def _new_thread() -> BackgroundThread:
+    hint = "the application's log handlers are too slow to keep up"
+    return BackgroundThread(
+        "tenure-log", QUEUED_MAX, lambda count: logger.warning("log.dropped records=%d hint=%s", count, hint)
+    )
+
+
+_threads: Final = PerProcess(_new_thread)
+
+
+def after_queued(callback: Callable[[], object]) -> bool:
+    """Call ``callback`` once the queued log records have been handled. Return False if it was called at once.
+
+    Otherwise it is called on the logging thread, or never if the queue is full.
+    """
+    thread = _threads.get()
+    if thread.is_running and thread.submit(callback):
+        return True
+    callback()
+    return False
+
+
+def flush(limit_s: float = EXIT_S) -> bool:
+    """Wait up to ``limit_s`` seconds for all queued log records to be handled, and return whether they were."""
+    return _threads.get().finish(limit_s)
+
+
+atexit.register(flush)
