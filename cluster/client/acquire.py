@@ -152,7 +152,8 @@ class AcquireRequest(Request):
         spec = self.spec
         session = 0
         if self.session is not None:
-            session, self._revoked = self.session.id, self.session.revoked
+            session = self.session.id
+            self._revoked = self.session.revoked
         what: Any = list(spec.names) if self._many else spec.names[0]
         op = (Op.ACQUIRE_ALL if self._many else Op.ACQUIRE, self._acq_id, what, spec.lease_ms, spec.max_leaders,
               spec.min_ms, session, spec.node_id, spec.metadata)  # fmt: skip
@@ -298,7 +299,8 @@ class AcquireRequest(Request):
         for name in self.spec.names:
             # Use one request per name, so that all releases are sent before the new acquisition.
             self._release_names([name], self.session)
-        self._acq_id, self.unknown = self._new_id(), False
+        self._acq_id = self._new_id()
+        self.unknown = False
         self._ask()
 
     # Handling a successful acquisition.
@@ -307,7 +309,8 @@ class AcquireRequest(Request):
         if self.phase is Phase.ORPHAN:
             self._abandon()
             return
-        spec, dispatcher = self.spec, self._dispatcher
+        spec = self.spec
+        dispatcher = self._dispatcher
         if self.session is not None and any(token < self.session.id for token, *_ in granted):
             # Tokens and session ids come from the same counter, so this lease was granted before the current session
             # was opened. It belongs to an earlier session that is no longer renewed.
@@ -337,7 +340,8 @@ class AcquireRequest(Request):
 
     def _confirm(self) -> None:
         """Fetch the actual deadline of each lease from the Raft leader."""
-        dispatcher, leases = self._dispatcher, self._leases
+        dispatcher = self._dispatcher
+        leases = self._leases
         self._confirmations += 1
         self._unconfirmed = len(leases)
         self._revoked = self.session.revoked if self.session is not None else 0

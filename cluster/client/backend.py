@@ -124,7 +124,9 @@ class RaftBackend(Backend):
             env = io.env
         shown = node_id if node_id is not None else default_node_id()
         self.promises = replace(PROMISES, store=store)
-        self._env, self._connector, self._role = env, connector, role
+        self._env = env
+        self._connector = connector
+        self._role = role
         self._id = env.entropy(16)
         dispatcher = self.dispatcher = Dispatcher(env, connector, Hello(role, shown[:NODE_ID_MAX_BYTES], self._id))
         held = _RaftLeases(dispatcher)
@@ -266,7 +268,8 @@ class RaftBackend(Backend):
         return KeepCandidateRequest(self.dispatcher, self.registrations, name, encoded(info), ttl_ms, timeout_s)
 
     def candidates(self, name: bytes, timeout_s: float) -> Call[Candidates]:
-        shown, frame = name.decode(), (int(Op.CANDIDATES), name)
+        shown = name.decode()
+        frame = (int(Op.CANDIDATES), name)
         return self.request(
             Operation(f"candidates for {shown!r}", frame, lambda reply: read_candidate_poll(shown, reply).view),
             timeout_s,

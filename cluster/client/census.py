@@ -73,7 +73,8 @@ class Census:
         wanted = {reports[address].cluster_id for address in self.given if address in reports} - {b""}
 
         def rank(address: str) -> tuple[object, ...]:
-            report, status = reports[address], self.answers[address]
+            report = reports[address]
+            status = self.answers[address]
             related = not wanted.isdisjoint((report.cluster_id, *report.predecessors))
             votes = report.has_data and not report.passive
             return related, leads(status), len(report.predecessors), votes, report.position, bool(report.cluster_id)

@@ -37,7 +37,8 @@ class GroupInfoCache(LinkListener):
 
     def pushed(self, push: list[Any]) -> None:
         if push[0] == Push.DRAINING:
-            (began, until), now = self.drain_period, self._dispatcher.clock()
+            (began, until) = self.drain_period
+            now = self._dispatcher.clock()
             self.drain_period = (began if now < until else now, now + DRAINING_EXPIRY_S)
 
     def linked(self, cluster_id: bytes) -> None:
@@ -48,7 +49,8 @@ class GroupInfoCache(LinkListener):
 
     def wall(self) -> float | None:
         """Implement ``Backend.server_wall``. A missing or stale reading is refreshed in the background."""
-        dispatcher, offset = self._dispatcher, self._wall_offset
+        dispatcher = self._dispatcher
+        offset = self._wall_offset
         now = dispatcher.clock()
         if now >= self._refresh_at and not dispatcher.closing and not dispatcher.forked:
             self._refresh_at = now + REFRESH_INTERVAL_S
@@ -68,7 +70,8 @@ class GroupInfoCache(LinkListener):
             # estimate only as far as needed to fit that interval.
             wall = status.wall_ms / 1000
             before = self._dispatcher.wall() - now if self._wall_offset is None else self._wall_offset
-            self._wall_offset, self._refresh_at = min(max(before, wall - now), wall - sent), now + REFRESH_INTERVAL_S
+            self._wall_offset = min(max(before, wall - now), wall - sent)
+            self._refresh_at = now + REFRESH_INTERVAL_S
         losses = tuple(Loss(since / 1000, until / 1000, first) for since, until, first in status.restores)
         if not all(loss.until for loss in losses):
             raise Unavailable("the Raft group was restored and has not finished forming", "try again")

@@ -53,7 +53,8 @@ class HistoryListing:
             self._periods[event.token] = self._ended(event)
 
     def _ended(self, event: LeaseEvent) -> LeasePeriod:
-        grant, revocation = self._granted.get(event.token), self._revoked.get(event.token)
+        grant = self._granted.get(event.token)
+        revocation = self._revoked.get(event.token)
         kind = event.kind if revocation is None else "revoked"
         assert kind == "released" or kind == "expired" or kind == "revoked"
         return LeasePeriod(

@@ -196,7 +196,8 @@ class ExtendRequest(CallerRequest):
         return (int(Op.EXTEND), lease.acq_id, lease.name, lease.token, self._lease_ms)
 
     def on_reply(self, reply: Reply, base: float) -> None:
-        lease, status = self._lease, reply[0]
+        lease = self._lease
+        status = reply[0]
         if status == Status.OK:
             deadline = local_deadline(base, replies.number(reply, 1))
             if lease.can_forget():
@@ -281,7 +282,8 @@ class ReleaseRequest(CallerRequest):
         return (Op.RELEASE, lease.acq_id, lease.name, lease.token, self._outcome)
 
     def on_reply(self, reply: Reply, base: float) -> None:
-        lease, status = self._lease, reply[0]
+        lease = self._lease
+        status = reply[0]
         if status not in (Status.OK, Status.NOT_HELD):
             self.finish(None, replies.refusal(reply, self.about))
             return

@@ -85,12 +85,18 @@ def write(dispatcher: Dispatcher, wanted: Write) -> Operation[Record | bool]:
 
     values: tuple[Any, ...]
     if value is None:
-        action, code, values = "delete", Op.RECORD_DELETE, ()
+        action = "delete"
+        code = Op.RECORD_DELETE
+        values = ()
     elif wanted.position is None:
-        action, code, values = "put", Op.RECORD_PUT, (value,)
+        action = "put"
+        code = Op.RECORD_PUT
+        values = (value,)
     else:
         queue, time, level, wakes = wanted.position
-        action, code, values = "put", Op.RECORD_PUT_INDEXED, (value, queue.encode(), time, level, wakes.encode())
+        action = "put"
+        code = Op.RECORD_PUT_INDEXED
+        values = (value, queue.encode(), time, level, wakes.encode())
     frame = (
         int(code),
         dispatcher.new_id(),

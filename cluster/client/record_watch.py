@@ -61,9 +61,11 @@ class RecordListing:
     def take(self, page: RecordPage) -> list[tuple[str, Record]]:
         if self._epoch != page.epoch:
             if self._after:
-                self._after, self._epoch = b"", 0
+                self._after = b""
+                self._epoch = 0
                 return []
-            self._epoch, self.known = page.epoch, page.known
+            self._epoch = page.epoch
+            self.known = page.known
             self.keys.clear()
         self._after = page.next_cursor
         self.keys.update(key for key, _ in page.items)
@@ -127,7 +129,8 @@ class RecordFeed:
             self._page.extend(listing.take(page))
             if listing.done:
                 self._page.extend((key, None) for key in self._versions.keys() - listing.keys)
-                self._seen, self._listing = listing.known, None
+                self._seen = listing.known
+                self._listing = None
             return
         first, last, items = page
         if first > self._seen + 1:

@@ -356,7 +356,9 @@ class Session:
             # The leases are already being checked after an earlier revocation. That check records the old revocation
             # count, so the next renewal will trigger another one.
             return
-        self._next_deadline, self.revoked, self._all_checked = deadline, revoked, True
+        self._next_deadline = deadline
+        self.revoked = revoked
+        self._all_checked = True
         leases = list(self.leases)
         self._checks = len(leases)
         if not leases:

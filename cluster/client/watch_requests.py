@@ -71,7 +71,8 @@ class WatchRequest(Request):
 
     def give_up(self) -> None:
         """Cancel the watch, because the caller no longer wants its events."""
-        dispatcher, sent = self._dispatcher, self.state is RequestState.SENT
+        dispatcher = self._dispatcher
+        sent = self.state is RequestState.SENT
         dispatcher.withdraw(self)
         if sent and not dispatcher.closing:
             dispatcher.submit_background(CancelRequest(self._id), dispatcher.clock() + CANCEL_TIMEOUT_S)

@@ -276,8 +276,10 @@ def memory_pair(env: Env, hello: Hello) -> tuple[Connection, Connection]:
     Everything written in one iteration of the loop is delivered together. The connection is closed if more than
     ``OUTPUT_BUFFER_MAX_BYTES`` are waiting to be delivered.
     """
-    client, server = _MemoryEnd(env, hello), _MemoryEnd(env, hello)
-    client.other, server.other = server, client
+    client = _MemoryEnd(env, hello)
+    server = _MemoryEnd(env, hello)
+    client.other = server
+    server.other = client
     return client, server
 
 

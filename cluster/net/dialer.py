@@ -56,7 +56,9 @@ class Dialer:
 
         Pass ``reached=True`` if the peer is connected. This resets the backoff, and the next failure is logged again.
         """
-        timer, task, pending = self._timer, self._task, self._pending
+        timer = self._timer
+        task = self._task
+        pending = self._pending
         self._timer = self._task = self._pending = None
         if reached:
             self._misses = 0

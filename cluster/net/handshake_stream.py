@@ -181,7 +181,8 @@ class TlsLayer(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self._finished:
             return
-        session, was_done = self._session, self._session.done
+        session = self._session
+        was_done = self._session.done
         if not was_done:
             self._budget -= len(data)
             if self._budget < 0:

@@ -153,7 +153,8 @@ class _Contexts:
 
     def rejection(self) -> str:
         """Return why a node with the same authorities would reject this certificate now, or an empty string."""
-        there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
+        there = ssl.MemoryBIO()
+        back = ssl.MemoryBIO()
         ends = (self._presenting.wrap_bio(back, there), self.accepting.wrap_bio(there, back, server_side=True))
         try:
             for end in ends * _HANDSHAKE_ROUND_TRIPS_MAX:
@@ -404,7 +405,8 @@ def _matches(kind: str, value: str, host: str) -> bool:
             return False
     if kind != "DNS":
         return False
-    pattern, name = value.lower().rstrip("."), host.lower().rstrip(".")
+    pattern = value.lower().rstrip(".")
+    name = host.lower().rstrip(".")
     if pattern.startswith("*."):
         return "." in name and name.partition(".")[2] == pattern[2:]
     return pattern == name

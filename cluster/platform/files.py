@@ -103,7 +103,8 @@ def sync_directory(path: str) -> None:
 
 def create_directory(directory: str) -> None:
     """Create a directory and any missing parents, and sync them so that they survive a power failure."""
-    path, missing = os.path.abspath(directory), []
+    path = os.path.abspath(directory)
+    missing = []
     while not os.path.exists(path):
         missing.append(path)
         path = os.path.dirname(path)

@@ -90,7 +90,8 @@ class _Lookup:
                 wake()
 
     async def wait(self, limit_s: float) -> None:
-        loop, over = asyncio.get_running_loop(), asyncio.Event()
+        loop = asyncio.get_running_loop()
+        over = asyncio.Event()
         wake = functools.partial(loop.call_soon_threadsafe, over.set)
         self._waiters.add(wake)
         timer = loop.call_later(max(0.0, limit_s), over.set)
@@ -139,7 +140,8 @@ class Resolver:
         That happens when the lookup fails, or once it has been in progress for ``patience_s``.
         """
         with _lookups.lock:
-            known, lookup = _last_known.get(host), _lookups.get().get(host)
+            known = _last_known.get(host)
+            lookup = _lookups.get().get(host)
         if known:
             waited_s = 0.0 if lookup is None or lookup.done else boot_clock() - lookup.began
             timeout_s = min(timeout_s, patience_s - waited_s)
@@ -175,7 +177,8 @@ class Resolver:
                     thread.start()
                 except RuntimeError as error:
                     # The system could not start a thread.
-                    lookup.failure, lookup.done = str(error), True
+                    lookup.failure = str(error)
+                    lookup.done = True
                 else:
                     self._threads = [*(each for each in self._threads if each.is_alive()), thread]
                 _remember(_lookups.get(), host, lookup)

@@ -82,7 +82,8 @@ class Elections(ElectionsFields):
         if engine.role != FOLLOWER:
             logger.info("raft.step_down node=%s term=%d why=%s", self._runtime.node_id, term, why)
             self.postpone()
-        engine.role, engine.leader = FOLLOWER, None
+        engine.role = FOLLOWER
+        engine.leader = None
         self._runtime.update_role()
 
     def follow(self, leader: Peer, term: int) -> None:
@@ -94,7 +95,8 @@ class Elections(ElectionsFields):
             self._runtime.stop(f"two leaders were elected in term {term}: this node and {leader.id}")
             return
         logger.info("raft.follow node=%s leader=%s term=%d", self._runtime.node_id, leader.id, term)
-        engine.role, engine.leader = FOLLOWER, leader.node
+        engine.role = FOLLOWER
+        engine.leader = leader.node
         self._followed = (term, leader.hello and leader.hello.boot)
         # Ignore any responses to this node's pending pre-vote.
         self._round += 1
@@ -325,10 +327,13 @@ class Elections(ElectionsFields):
         win a majority of the old members. In a two-node group, nothing is committed without both nodes, so the
         candidate may lack entries appended since the group has had these two members, but no earlier ones.
         """
-        me, log, removal = self._runtime.node_id, self._log, 0
+        me = self._runtime.node_id
+        log = self._log
+        removal = 0
         for older, newer in itertools.pairwise(self._members.lists):
             if me in older.names and me not in newer.names:
-                before, removal = older, newer.index
+                before = older
+                removal = newer.index
         if not removal or self._members.listed:
             return log.last
         index = removal - 1

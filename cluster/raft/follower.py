@@ -73,7 +73,8 @@ class FollowerLog:
 
     def accept_leader(self, peer: Peer, term: int, sent: float) -> bool:
         """Return whether ``peer`` is the current leader, and reset the election timer if it is."""
-        engine, elections = self._engine, self._elections
+        engine = self._engine
+        elections = self._elections
         if term != engine.term or engine.leader is not peer.node:
             if term < engine.term:
                 self._reject_stale_leader(peer, sent)
@@ -102,14 +103,16 @@ class FollowerLog:
         Returns:
             The index up to which the logs now match, ``prev + len(entries)``, or None if they do not match at ``prev``.
         """
-        journal, first = self._journal, self._log.first
+        journal = self._journal
+        first = self._log.first
         through = prev + len(entries)
         if prev < first:
             # The first entry and everything before it are committed, so they match the log of any leader.
             if through <= first:
                 return through
             entries = entries[first - prev :]
-            prev, prev_term = first, journal[0][TERM]
+            prev = first
+            prev_term = journal[0][TERM]
         last = journal.last_index
         if prev > last or journal[prev - first][TERM] != prev_term:
             return None

@@ -104,7 +104,8 @@ class _PrefixedContent:
 
     def __getitem__(self, part: slice, /) -> bytes:
         start, stop = (max(0, at - len(self.prefix)) for at in part.indices(len(self))[:2])
-        prefix, state = self.prefix[part], self.state[start:stop]
+        prefix = self.prefix[part]
+        state = self.state[start:stop]
         return join_large([prefix, state]) if prefix else state
 
 
@@ -153,7 +154,8 @@ class SnapshotDecoder:
             header += data
             if len(header) < _START or len(header) < (end := _START + _LENGTH.unpack_from(header, len(MAGIC))[0]):
                 return
-            data, self._header = bytes(header[end:]), header[:end]
+            data = bytes(header[end:])
+            self._header = header[:end]
             self._loader = self._machine.loader(max(0, self._size - end))
         self._loader.feed(data)
 

@@ -150,7 +150,8 @@ class Replication(ReplicationFields):
 
     def _commit(self) -> None:
         """Commit up to the latest entry that is durable on a majority, if that entry is from the current term."""
-        engine, log = self._engine, self._log
+        engine = self._engine
+        log = self._log
         if engine.role != LEADER or self._runtime.stopped:
             return
         journal = self._journal
@@ -172,8 +173,10 @@ class Replication(ReplicationFields):
         """Start acting as the leader after winning an election."""
         # This timestamp is used to detect responses to messages from an earlier term.
         self.leading_since = self._stamps.after(self._stamps.last)
-        self.paused, self.trusted = False, True
-        engine, last = self._engine, self._journal.last_index
+        self.paused = False
+        self.trusted = True
+        engine = self._engine
+        last = self._journal.last_index
         for peer in self._members.followers:
             peer.begin(last)
         logger.info("raft.lead node=%s term=%d last_index=%d", self._runtime.node_id, engine.term, last)
@@ -312,7 +315,8 @@ class Replication(ReplicationFields):
         return entries
 
     def send_append(self, peer: Peer, entries: list[tuple[int, bytes]] | tuple[()]) -> None:
-        prev, log = peer.next - 1, self._log
+        prev = peer.next - 1
+        log = self._log
         now = self._stamps.now()
         frame = m.append_frame(
             self._engine.term, now, prev, self._journal[prev - log.first][TERM], log.commit_index, entries

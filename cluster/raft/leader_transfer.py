@@ -89,7 +89,9 @@ class LeaderTransfer(LeaderTransferFields):
         if not eligible:
             return False
         target = max(eligible, key=lambda peer: peer.match)
-        self._target, self._asked, self._settled = target, False, settled
+        self._target = target
+        self._asked = False
+        self._settled = settled
         self._leader.paused = True
         logger.info("raft.transfer_started node=%s to=%s term=%d", self._runtime.node_id, target.id, self._engine.term)
         self._runtime.later(self._runtime.config.election_max_s, self._on_timeout, self._engine.term)
@@ -109,7 +111,8 @@ class LeaderTransfer(LeaderTransferFields):
         if self._target is not None and self._engine.term == term:
             if leads:
                 logger.warning("raft.transfer_failed node=%s to=%s", self._runtime.node_id, self._target.id)
-            self._target, self._leader.paused = None, False
+            self._target = None
+            self._leader.paused = False
         if leads and self._target is None:
             self._end(refused("the other member did not take over in time", "try again shortly", again=True))
 
@@ -119,7 +122,8 @@ class LeaderTransfer(LeaderTransferFields):
             settled(outcome)
 
     def leadership_began(self) -> None:
-        self._target, self._attempts = None, 0
+        self._target = None
+        self._attempts = 0
 
     def leadership_ended(self) -> None:
         self._end(DONE)
@@ -130,11 +134,13 @@ class LeaderTransfer(LeaderTransferFields):
         Attempts back off exponentially, because after a failed transfer all reads must go through the log for the rest
         of the term.
         """
-        config, journal = self._runtime.config, self._runtime.journal
+        config = self._runtime.config
+        journal = self._runtime.journal
         min_wait_s = DISK_STALL_TIMEOUTS * config.election_max_s
         if now - self._leader.leading_since < min_wait_s * 2 ** min(self._attempts, BACKOFF_EXPONENT_MAX):
             return
-        last, behind = journal.last_index, journal.unsettled_bytes
+        last = journal.last_index
+        behind = journal.unsettled_bytes
         # The followers can commit without the leader's disk. Unwritten entries then accumulate in the leader's memory,
         # and its log cannot be compacted.
         if behind <= config.compact_bytes:

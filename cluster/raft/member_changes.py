@@ -161,7 +161,8 @@ class MemberChanges(MemberChangesFields):
             self._end(outcome)
 
     def _rejection_reason(self, change: Change) -> ChangeOutcome | None:
-        name, names = change.node_id, self._members.names
+        name = change.node_id
+        names = self._members.names
         if change.add:
             if name in names:
                 return refused(f"{name} is already a member", f"the members are {', '.join(names)}")
@@ -202,7 +203,8 @@ class MemberChanges(MemberChangesFields):
 
     def advance(self) -> None:
         """Append the entry for the current change, if all its preconditions are met."""
-        change, members = self.current, self._members
+        change = self.current
+        members = self._members
         if change is None or change.index or not self._leader.leads or self._must_wait():
             return
         name = change.node_id
@@ -264,9 +266,11 @@ class MemberChanges(MemberChangesFields):
 
         The second condition is for high-latency nodes, which always have many entries in flight.
         """
-        now, last = self._runtime.clock(), self._log.journal.last_index
+        now = self._runtime.clock()
+        last = self._log.journal.last_index
         if now - change.sampled_at > self._runtime.config.election_max_s:
-            change.sampled_at, change.sampled_index = now, last
+            change.sampled_at = now
+            change.sampled_index = last
         return newcomer.match >= min(change.sampled_index, last - CAUGHT_UP_ENTRIES)
 
     def _has_old_data(self, change: Change, newcomer: Peer) -> bool:
@@ -304,15 +308,14 @@ class MemberChanges(MemberChangesFields):
         if connecting and peer.connected:
             return
         if refusal := self._runtime.net.refusals().get(name):
-            text, hint = f"{name} was not added: {refusal.detail}", refusal.hint
+            text = f"{name} was not added: {refusal.detail}"
+            hint = refusal.hint
         elif not peer.connected:
             text = f"{name} could not be reached within {CONNECT_S:g} s"
             hint = f"start it with an empty data directory and --peers {','.join(self._members.names)}, then try again"
         else:
-            text, hint = (
-                f"{name} has not caught up within {CATCH_UP_S:g} s",
-                "check the logs of that node and the Raft leader",
-            )
+            text = f"{name} has not caught up within {CATCH_UP_S:g} s"
+            hint = "check the logs of that node and the Raft leader"
         self._end(refused(text, hint, again=True))
 
     def _end(self, outcome: ChangeOutcome) -> None:
@@ -348,7 +351,8 @@ class MemberChanges(MemberChangesFields):
             self._members.set_other(name, None)
 
     def disconnected(self, peer: Peer) -> None:
-        members, change = self._members, self.current
+        members = self._members
+        change = self.current
         if members.others.get(peer.id) == LEAVING and members.lists[0] is members.lists[-1]:
             self._runtime.soon(self._drop_leaving, peer.id, False)
         if change is not None and change.node_id == peer.id and members.others.get(peer.id) == JOINING:

@@ -115,7 +115,10 @@ class Members(MembersFields):
         its own votes and entries. A single-node group that changed its address has no leader that could add the new
         address. A member that moved and was then added under its new address is accepted, because its log records that.
         """
-        me, mine, listed, formed = self._me, self._meta.incarnation, self.lists[-1].names, self._meta.formed
+        me = self._me
+        mine = self._meta.incarnation
+        listed = self.lists[-1].names
+        formed = self._meta.formed
         owner = next((name for name, incarnation in sorted(formed.items()) if incarnation == mine), me)
         if owner == me or formed.get(me) == mine:
             return
@@ -176,7 +179,8 @@ class Members(MembersFields):
     def appended(self, index: int, command: bytes) -> None:
         """Put a member list into effect after its entry was appended to the log."""
         new = decode_member_list(index, command)
-        old, self.lists = self.lists[-1], [*self.lists, new]
+        old = self.lists[-1]
+        self.lists = [*self.lists, new]
         self.changed_at = self._runtime.clock()
         if new.names != old.names:
             logger.info(
@@ -212,7 +216,8 @@ class Members(MembersFields):
         # After a restart, the first list may date from an earlier membership of this address. Compare with the list
         # that was in effect when the current one began, because the snapshot may precede the entry that adds this node.
         applied = [each for each in self.lists[1:] if each.index <= self._meta.member_since]
-        before, base = applied[-1] if applied else self.lists[0], self._base()
+        before = applied[-1] if applied else self.lists[0]
+        base = self._base()
         self.lists = [base, *self.lists_in_log(base.index)]
         self.update()
         self._stop_if_removed(before)
@@ -246,7 +251,9 @@ class Members(MembersFields):
 
     def update(self) -> None:
         """Recompute the voters, the followers and the set of peers to connect to."""
-        me, before, newest = self._me, self.names, self.lists[-1].names
+        me = self._me
+        before = self.names
+        newest = self.lists[-1].names
         for name in newest:
             self.others.pop(name, None)
         wanted = dict.fromkeys(name for each in self.lists for name in each.names)
@@ -260,7 +267,8 @@ class Members(MembersFields):
         for name in wanted:
             if name not in self.peers:
                 self.peers[name] = self._new_peer(name)
-        self.names, self.majority = newest, len(newest) // 2 + 1
+        self.names = newest
+        self.majority = len(newest) // 2 + 1
         self.voters = tuple(self.peers[name] for name in newest if name != me)
         self.followers = self.voters + tuple(self.peers[name] for name, why in self.others.items() if why != GUEST)
         if newest != before:

@@ -94,7 +94,8 @@ class Membership:
           is none. A term of 0 means that it has applied the entry, so it was definitely a member. A term of -1 means
           that it joined at that index, and that its log has no later entry that adds it.
         """
-        config, members = self._runtime.config, self._members
+        config = self._runtime.config
+        members = self._members
         return {
             "blank": self._is_blank(),
             "joined": members.joined,
@@ -108,13 +109,17 @@ class Membership:
 
     def _is_blank(self) -> bool:
         """Return whether this node has no vote, term or log entry, other than a state restored from a backup."""
-        meta, log = self._meta, self._log.journal
+        meta = self._meta
+        log = self._log.journal
         if meta.term == 0 and log[-1][TERM] == 0:
             return True
         return meta.is_restored and len(log) == 1 and meta.term == log[0][TERM] and meta.voted_for is None
 
     def _member_since(self) -> tuple[int, int]:
-        me, lists, begin, since = self._me, self._lists_since_joined(), -1, self._meta.member_since
+        me = self._me
+        lists = self._lists_since_joined()
+        begin = -1
+        since = self._meta.member_since
         for at, each in enumerate(lists):
             if me in each.names and (at == 0 or me not in lists[at - 1].names):
                 begin = at
@@ -190,7 +195,8 @@ class Membership:
 
     def try_to_form(self) -> None:
         """Form the group if all configured nodes are connected and none of them has existing Raft state."""
-        config, members = self._runtime.config, self._members
+        config = self._runtime.config
+        members = self._members
         if members.joined or self._listed_in_other_group or not config.forms:
             return
         if not config.peers and not self._is_blank():
@@ -260,7 +266,9 @@ class Membership:
         form a new group, or may already have. Either both groups would then grant leases, or this node would
         immediately count toward the old group's majority without its earlier votes and entries.
         """
-        me, meta, theirs = self._me, self._meta, _names(other.info.get("peers"))
+        me = self._me
+        meta = self._meta
+        theirs = _names(other.info.get("peers"))
         if other.info.get("joined") is not True or me not in theirs or self._formed_with_this_node(other):
             return
         if meta.voters:
@@ -334,7 +342,9 @@ class Membership:
             # without their incarnation ids, which are only recorded by the nodes that formed the group.
             formed = dict.fromkeys(lists[0].names, b"")
             self._meta.save(joined=True, no_vote_through=term, formed=formed, member_since=index)
-            members.joined, self._admission, members.lists = True, None, lists
+            members.joined = True
+            self._admission = None
+            members.lists = lists
             logger.info("raft.joined node=%s term=%d index=%d", self._me, term, index)
             members.update()
             members.report()
@@ -361,7 +371,10 @@ class Membership:
         As a side effect, the peer may be registered as a guest: a node that claims to be a member but is not in this
         node's log yet.
         """
-        me, meta, members, config = self._me, self._meta, self._members, self._runtime.config
+        me = self._me
+        meta = self._meta
+        members = self._members
+        config = self._runtime.config
         if other.cluster_id and meta.cluster_id and other.cluster_id != meta.cluster_id:
             if members.joined:
                 self._runtime.guard(self._avoid_second_group, other)
@@ -396,7 +409,8 @@ class Membership:
 
     def _check_stranger(self, other: Hello, theirs: list[str]) -> tuple[str, str] | None:
         """Reject a peer that this node does not connect to, or register it as a guest."""
-        me, members = self._me, self._members
+        me = self._me
+        members = self._members
         if me in theirs and self.was_removed(other):
             if members.target:
                 return "spare", f"node {other.node_id} no longer votes"
@@ -415,7 +429,8 @@ class Membership:
 
     def _is_guest(self, other: Hello, theirs: list[str]) -> bool:
         """Return whether a peer that is not in this node's log appears to be a member of the same group."""
-        me, own_id = self._me, self._meta.cluster_id
+        me = self._me
+        own_id = self._meta.cluster_id
         if other.info.get("joined") is not True or other.node_id not in theirs:
             return False
         if own_id and other.cluster_id != own_id:
@@ -432,7 +447,8 @@ class Membership:
 
         ``if_unknown`` is the value to return if this log no longer reaches back to the entry that added the node.
         """
-        log, since = self._log, other.info.get("member_since")
+        log = self._log
+        since = other.info.get("member_since")
         if not self._members.joined or other.info.get("joined") is not True or not _is_pair(since):
             return False
         if log.installing:

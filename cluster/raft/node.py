@@ -74,7 +74,9 @@ class RaftNode:
         self._sealed_at = self._leader_seen_at = self._reported_since = -inf
         check_directory(storage.meta, config)
         runtime = self._runtime = Runtime(env, config, storage, machine, net)
-        runtime.on_stop, runtime.update_role, runtime.arm_timer = self._stopped, self._update_role, self._arm_timer
+        runtime.on_stop = self._stopped
+        runtime.update_role = self._update_role
+        runtime.arm_timer = self._arm_timer
         applied, listed = snapshots.restore(runtime)
         members = self._members = Members(runtime, listed)
         members.disconnect = self._disconnected
@@ -94,7 +96,11 @@ class RaftNode:
         self._transfer = LeaderTransfer(runtime, engine, members, self._leader)
         self._changes = MemberChanges(runtime, engine, log, members, self._membership, self._leader, self._transfer)
         self._filter = MessageFilter(engine, self._leader)
-        log.on_members, log.on_applied = self._members_applied, self._entries_applied
+        self._connect_parts(log, members, net)
+
+    def _connect_parts(self, log: RaftLog, members: Members, net: PeerNetwork) -> None:
+        log.on_members = self._members_applied
+        log.on_applied = self._entries_applied
         self._follower.on_progress = self._membership.join_if_admitted
         self._leader.on_answer = self._follower_answered
         self._handlers = self._handlers_by_kind()
@@ -102,17 +108,16 @@ class RaftNode:
         self.has_fresh_majority = self._leader.has_fresh_majority
         self.transfer_leadership = self._transfer.request
         self.change_members = self._changes.request
-        self.cancel_change, self.resize, self.involves = (
-            self._changes.cancel,
-            self._changes.resize,
-            self._changes.involves,
-        )
+        self.cancel_change = self._changes.cancel
+        self.resize = self._changes.resize
+        self.involves = self._changes.involves
         self.rejection_reason = self._membership.rejection_reason
         self.removal_reported = self._membership.removal_reported
         self.hello_info = self._membership.hello_info
         self.peers_wall_ms = self._membership.peers_wall_ms
         self.on_members = members.on_change
-        net.on_connected, net.on_disconnected = self._on_connected, self._on_disconnected
+        net.on_connected = self._on_connected
+        net.on_disconnected = self._on_disconnected
         self.propose, net.on_frame = self._entry_points()
 
     def _handlers_by_kind(self) -> dict[int, Callable[[Peer, list[Any]], None]]:
@@ -189,7 +194,8 @@ class RaftNode:
         if self._engine.won:
             self._transfer.leadership_began()
             self._leader.begin()
-        leading, leader = self.is_leader, self.leader
+        leading = self.is_leader
+        leader = self.leader
         role = (leading, self.term if leader is not None else 0, leader)
         if role != self._announced and not self._runtime.stopped:
             self._announced = role
@@ -226,7 +232,9 @@ class RaftNode:
         now = self._runtime.clock()
         self._elections.connected(hello)
         same = peer.hello is not None and peer.hello.incarnation == hello.incarnation
-        peer.connected, peer.connected_at, peer.hello = True, now, hello
+        peer.connected = True
+        peer.connected_at = now
+        peer.hello = hello
         if same:
             peer.reconnect()
         else:
@@ -244,7 +252,8 @@ class RaftNode:
             self._runtime.guard(self._disconnected, peer)
 
     def _disconnected(self, peer: Peer) -> None:
-        peer.connected, peer.lost_at = False, self._runtime.clock()
+        peer.connected = False
+        peer.lost_at = self._runtime.clock()
         peer.reconnect()
         self._engine.disconnected(peer.node)
         self._membership.disconnected(peer)
@@ -294,9 +303,11 @@ class RaftNode:
         self._timer = self._runtime.later(self._timer_at - now, self._on_timer)
 
     def _on_timer(self) -> None:
-        now, due = self._runtime.clock(), self._due()
+        now = self._runtime.clock()
+        due = self._due()
         late = self._is_late(now - self._timer_at)
-        self._timer, self._timer_at = None, inf
+        self._timer = None
+        self._timer_at = inf
         if now - self._sealed_at >= SEAL_S:
             self._sealed_at = now
             self._log.journal.onOneSecondTimer()
@@ -379,7 +390,9 @@ class RaftNode:
 
     def status(self) -> NodeStatus:
         """Return this node's term, role, leader, members, log indexes and quorum state."""
-        config, members, leading = self._runtime.config, self._members, self.is_leader
+        config = self._runtime.config
+        members = self._members
+        leading = self.is_leader
         _, last = self._log.last
         applied = self._log.applied_index
         syncs, sync_s = self._log.journal.syncs

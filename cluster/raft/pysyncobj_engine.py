@@ -124,7 +124,8 @@ _module.monotonicTime = _clock_of_engine
 def run_in_engine(journal: Any, clock: Callable[[], float], call: Callable[..., _R], *args: Any) -> _R:
     """Call into pysyncobj with the given journal and clock in effect."""
     before = _engine_context.journal, _engine_context.clock
-    _engine_context.journal, _engine_context.clock = journal, clock
+    _engine_context.journal = journal
+    _engine_context.clock = clock
     try:
         return call(*args)
     finally:
@@ -150,7 +151,8 @@ class _Transport:
         self.forced = False
 
     def send(self, node: Member, message: dict[str, Any]) -> bool:
-        kind, term = message["type"], message.get("term", 0)
+        kind = message["type"]
+        term = message.get("term", 0)
         if kind == "request_vote":
             last = message["last_log_index"], message["last_log_term"]
             return self._events.send(node.id, m.encode(m.REQUEST_VOTE, term, *last, self.forced))
@@ -244,7 +246,8 @@ class PysyncobjEngine(EngineFields, _module.SyncObj):  # type: ignore[misc]
     def lead(self) -> None:
         """Assume the leader role after winning an election."""
         self.won = False
-        self.role, self.leader = LEADER, self.selfNode
+        self.role = LEADER
+        self.leader = self.selfNode
 
     # Called by pysyncobj.
 

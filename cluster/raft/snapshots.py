@@ -55,7 +55,8 @@ def restore(runtime: Runtime) -> tuple[int, MemberList | None]:
     Raises:
         StorageDamaged: the snapshot cannot be loaded, or there is a gap between the snapshot and the log.
     """
-    journal, newest = runtime.journal, runtime.storage.snapshots.open_latest()
+    journal = runtime.journal
+    newest = runtime.storage.snapshots.open_latest()
     if newest is None:
         if len(journal) and journal[0][INDEX] != 1:
             raise StorageDamaged(
@@ -64,7 +65,8 @@ def restore(runtime: Runtime) -> tuple[int, MemberList | None]:
                 f"the log begins at index {journal[0][INDEX]}, but there is no snapshot of earlier entries",
             )
         return 1, None
-    index, term = newest.index, newest.term
+    index = newest.index
+    term = newest.term
     decoder = SnapshotDecoder(runtime.machine, newest.size)
     for block in newest.blocks():
         decoder.feed(block.data)
@@ -267,9 +269,11 @@ class SnapshotSender:
         if error is not None:
             self._read_failed(error)
             # The next heartbeat starts a transfer of the newest snapshot.
-            peer.transfer, peer.next = None, self._log.first
+            peer.transfer = None
+            peer.next = self._log.first
             return
-        transfer.block, transfer.reading = read[0], False
+        transfer.block = read[0]
+        transfer.reading = False
         self._send_pieces(peer, transfer)
 
     def needed_after(self) -> int:
@@ -351,7 +355,8 @@ class Compaction(CompactionFields):
         term = self._log.term_at(index)
         self._saving = True
         self._started = self._runtime.clock()
-        frozen, listed = self._runtime.machine.freeze(), self._members.lists[0]
+        frozen = self._runtime.machine.freeze()
+        listed = self._members.lists[0]
 
         def encode() -> Content:
             data = encode_snapshot(index, term, listed.names, frozen(), listed.voters, listed.incarnations)
@@ -386,7 +391,8 @@ class Compaction(CompactionFields):
         after each slice.
         """
         if not self._log.installing:
-            journal, log = self._journal, self._log
+            journal = self._journal
+            log = self._log
             sizes = journal.command_sizes(max(0, min(through - log.first, DROP_SLICE_ENTRIES) + 1))
             spare = journal.command_bytes - self._runtime.config.tail_bytes
             pos = bisect_right(list(accumulate(sizes)), spare) - 1
@@ -438,7 +444,8 @@ class SnapshotReceiver(SnapshotReceiverFields):
 
     def on_piece(self, peer: Peer, message: list[Any]) -> None:
         _, term, sent, commit, index, index_term, size, crc, offset, data = message
-        follower, log = self._follower, self._log
+        follower = self._follower
+        log = self._log
         if not follower.accept_leader(peer, term, sent):
             return
         # Unlike an append, a snapshot chunk does not confirm that any further entries match the leader's log.
@@ -470,7 +477,8 @@ class SnapshotReceiver(SnapshotReceiverFields):
         """
         if self._decoder is None or self._incoming != identity:
             self._discard(self._decoder)
-            self._incoming, self._decoder = identity, SnapshotDecoder(self._runtime.machine, identity.size)
+            self._incoming = identity
+            self._decoder = SnapshotDecoder(self._runtime.machine, identity.size)
         if offset == self._decoder.received and offset + len(data) <= identity.size:
             self._decoder.feed(data)
         return self._decoder
@@ -505,7 +513,8 @@ class SnapshotReceiver(SnapshotReceiverFields):
         return False
 
     def _install(self, peer: Peer, sent: float, identity: Identity, decoder: SnapshotDecoder) -> None:
-        index, log = identity.index, self._log
+        index = identity.index
+        log = self._log
         if not self._load(identity, decoder):
             self._discard(decoder)
             return
@@ -572,7 +581,8 @@ class SnapshotReceiver(SnapshotReceiverFields):
 
         pysyncobj clears the whole log for every snapshot, including acknowledged entries.
         """
-        journal, first = self._runtime.journal, self._log.first
+        journal = self._runtime.journal
+        first = self._log.first
         if first <= index <= journal.last_index and journal[index - first][TERM] == term:
             journal.deleteEntriesTo(index - first)
         else:

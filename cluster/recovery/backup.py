@@ -230,7 +230,8 @@ def new_group_state(backup: Backup, members: Sequence[str], longest_ms: int = 0)
         )
     # Every Raft log starts with a placeholder entry (index 1, term 0) that nodes never compare, so the snapshot must be
     # positioned after it.
-    index, term = max(backup.index, 2), max(backup.term, 1)
+    index = max(backup.index, 2)
+    term = max(backup.term, 1)
     return NewGroupState(
         digest.digest()[:ID_BYTES], table.snapshot(), index, term, names, table.grants_from - table.time_ms
     )

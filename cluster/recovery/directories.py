@@ -73,14 +73,16 @@ def survey(env: Env, disk: Disk, directory: str, node_id: str) -> SurvivingData:
 def survivor_of(env: Env, node_data: StoppedNodeData, directory: str, node_id: str) -> SurvivingData:
     """Apply a node's whole log to its snapshot. Raises the same errors as ``survey``."""
     table, members, covered = _initial_state(node_data, directory)
-    last, last_term = covered, node_data.snapshot[1] if node_data.snapshot else 0
+    last = covered
+    last_term = node_data.snapshot[1] if node_data.snapshot else 0
     for command, index, term in node_data.entries:
         if index > covered:
             if is_member_list(command):
                 members = _read_members(index, command, directory)
             else:
                 _apply(table, command, directory)
-            last, last_term = index, term
+            last = index
+            last_term = term
     # Date the backup by its last write, because the node may have been stopped or partitioned long before this
     # recovery.
     made_ms = min(int(env.wall() * 1000), restores.last_write_ms(table))
@@ -103,7 +105,8 @@ def member_lists(storage: Storage) -> list[MemberList]:
 
 def _initial_state(node_data: StoppedNodeData, directory: str) -> tuple[LeaseTable, tuple[str, ...], int]:
     """Return the snapshot's state, the members, and the snapshot's index."""
-    table, members = LeaseTable(), tuple(sorted(node_data.state.formed))
+    table = LeaseTable()
+    members = tuple(sorted(node_data.state.formed))
     if node_data.snapshot is None:
         return table, members, 0
     index, _, data = node_data.snapshot

@@ -60,7 +60,8 @@ def opening(table: LeaseTable, since: float, write_id: bytes) -> bytes:
     found = read(table)
     earlier = found.losses
     if found.open:
-        earlier, since = earlier[:-1], min(since, earlier[-1].since)
+        since = min(since, earlier[-1].since)
+        earlier = earlier[:-1]
     return _put(with_loss(earlier, Loss(since, 0.0, 0)), table.time_ms, write_id)
 
 

@@ -29,7 +29,8 @@ class DelayMeter:
         self._begin_window()
 
     def _begin_window(self) -> None:
-        self._began, self._cpu_s = self._env.clock(), machine.cpu_s()
+        self._began = self._env.clock()
+        self._cpu_s = machine.cpu_s()
         self._samples: list[float] = []
 
     def observe(self, node: Node, late_s: float) -> None:

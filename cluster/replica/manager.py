@@ -79,7 +79,8 @@ class Manager:
 
     def __init__(self, env: Env, node: Node, config: NodeConfig) -> None:
         self._env = env
-        self._server, self._raft = node.server, node.raft
+        self._server = node.server
+        self._raft = node.raft
         self._replace_after_s = config.replace_after_s
         self._silence_s = 2 * config.election_max_s
         self.term = node.raft.term
@@ -124,7 +125,8 @@ class Manager:
         self._review_within(REVIEW_SOON_S if is_news else REVIEW_S)
 
     def list_replicas(self, connection: Connection, operation: list[Any], respond: Responder) -> None:
-        status, now = self._server.status(), self._env.clock()
+        status = self._server.status()
+        now = self._env.clock()
         rows = {row.node_id: row for row in status.members}
         for address, offered in self._offers.items():
             if address not in rows and offered.is_current(now) and status.voters:
@@ -152,7 +154,9 @@ class Manager:
             respond(replies.UNSURE)
 
     def change_members(self, connection: Connection, operation: list[Any], respond: Responder) -> None:
-        status, hello, address = self._raft.status(), connection.hello, operation[1]
+        status = self._raft.status()
+        hello = connection.hello
+        address = operation[1]
         is_voter = address in status.voting_members
         if not status.voters or hello.role != "admin" or (operation[0] == Op.MEMBER_REMOVE and not is_voter):
             if reply := change_group(self._raft, hello.role, hello.node_id, operation, respond):
@@ -173,7 +177,8 @@ class Manager:
         if at < self._review_at:
             if self._timer is not None:
                 self._timer.cancel()
-            self._review_at, self._timer = at, self._env.call_later(delay_s, self._review)
+            self._review_at = at
+            self._timer = self._env.call_later(delay_s, self._review)
 
     def _review(self) -> None:
         now = self._env.clock()
@@ -218,7 +223,8 @@ class Manager:
                 offered.respond(self._server.not_leader())
         for respond in self._evictions.values():
             respond(replies.UNSURE)
-        self._offers, self._evictions = {}, {}
+        self._offers = {}
+        self._evictions = {}
 
     def _available(self, status: NodeStatus, current: dict[str, Offer]) -> dict[str, Offer]:
         """Return the offers of the replicas that can become voters, if need be after setting their data aside."""
@@ -280,7 +286,8 @@ class Manager:
                 heard_at = now - self._raft.silent_s(address)
                 progress = self._progress[address] = before.get(address) or _Progress(heard_at)
                 if row.voter and (row.match_index or 0) >= progress.next_index:
-                    progress.kept_up_at, progress.next_index = heard_at, status.commit_index
+                    progress.kept_up_at = heard_at
+                    progress.next_index = status.commit_index
                 if not (row.voter and row.connected) or now - progress.kept_up_at > self._silence_s:
                     silent[address] = now - progress.kept_up_at
         return silent
@@ -292,7 +299,8 @@ class Manager:
                 self._failed_at[address] = self._env.clock()
                 self._evictions.pop(address)(replies.OK)
             elif not can_replace and group.is_settled:
-                text, hint = f"there is no spare to replace {address}", "start another replica, and try again"
+                text = f"there is no spare to replace {address}"
+                hint = "start another replica, and try again"
                 self._evictions.pop(address)(replies.refused(text, hint, again=True))
 
     def _wind_down(self, group: PolicyInput, current: dict[str, Offer]) -> None:
@@ -345,7 +353,8 @@ class Manager:
             self._raft.cancel_change("a closing voter cannot wait any longer")
 
     def _step_ended(self, step: VoterChange, outcome: ChangeOutcome) -> None:
-        self._step, now = None, self._env.clock()
+        self._step = None
+        now = self._env.clock()
         if outcome.kind == "refused":
             logger.warning("group.step_failed action=%s replica=%s reason=%s", step.action, step.address, outcome.text)
             self._retry_at = now + RETRY_S
@@ -355,7 +364,8 @@ class Manager:
 
     def _warn_about_zones(self, group: PolicyInput) -> None:
         if len(group.voters) == group.target and all(voter.is_staying and voter.can_lead for voter in group.voters):
-            zone, before = policy.dominant_zone([voter.zone for voter in group.voters]), self._dominant_zone
+            zone = policy.dominant_zone([voter.zone for voter in group.voters])
+            before = self._dominant_zone
             self._dominant_zone = zone
             if zone and zone != before:
                 logger.warning(

@@ -166,7 +166,9 @@ class Node:
         return Unavailable("the node is catching up with the Raft leader", "it votes once it has all the data")
 
     def _no_leader(self) -> CoordinationError:
-        text, refusals, config = "found no Raft leader", self.net.refusals(), self._config
+        text = "found no Raft leader"
+        refusals = self.net.refusals()
+        config = self._config
         joined = self._storage.meta.joined
         known = self.voters() if joined else self.others
         missing = [peer for peer in known if peer not in (self.address, *refusals, *self.net.connected())]
@@ -246,7 +248,8 @@ class Node:
 
     def _add_details(self, status: NodeStatus) -> NodeStatus:
         """Fill in the facts that only the health check needs."""
-        raft, now = self.raft, self._env.clock()
+        raft = self.raft
+        now = self._env.clock()
         followers = [member for member in self.voters() if member != self.address] if raft.is_leader else []
         return self._owner.add_details(status)._replace(
             silent_ms={member: int(raft.silent_s(member) * 1000) for member in followers},

@@ -79,7 +79,8 @@ class Backups:
         self._forget()
         frozen = self._freeze()
         self._id = backup_id = self._env.entropy(ID_BYTES)
-        self._data, self._waiting = None, reply
+        self._data = None
+        self._waiting = reply
         members = tuple(sorted(status.voting_members))
         encoded: list[bytes] = []
 
@@ -127,7 +128,8 @@ class Backups:
 
     def _forget(self) -> None:
         self._stop_timer()
-        self._id, self._data = b"", None
+        self._id = b""
+        self._data = None
 
     def _stop_timer(self) -> None:
         if self._timer is not None:

@@ -136,7 +136,9 @@ class Batcher(BatcherFields):
             return
         # Set this before proposing, because a single-node group may apply the batch during the call. The epoch number
         # is the leader's term.
-        self._in_flight, self._index, self._term = sealed, 0, self.queue.epoch
+        self._in_flight = sealed
+        self._index = 0
+        self._term = self.queue.epoch
         self._last_batch_was_single = sealed.count == 1
         index = self._log.propose(sealed.batch)
         if index is None:

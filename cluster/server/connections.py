@@ -148,7 +148,8 @@ class ClientConnection(ClientConnectionFields):
 
     def step(self) -> bool:
         """Handle one frame, and return whether there is more to do."""
-        frames, unread = self._frames, self._unread
+        frames = self._frames
+        unread = self._unread
         if self.connection.reason is not None:
             # The connection is closed, so no further reply could be delivered.
             self._drop()

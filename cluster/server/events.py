@@ -40,7 +40,8 @@ class EpochClock:
 
     def compare(self, time_ms: int, wall_ms: int, *, leading: bool) -> None:
         """Update the offset if it is unknown or the leader's wall clock was adjusted. Called after applying a batch."""
-        offset, known = wall_ms - time_ms, self.offset_ms
+        offset = wall_ms - time_ms
+        known = self.offset_ms
         if known is None or (leading and abs(offset - known) > CLOCK_SET_MS):
             self.offset_ms = offset
 
@@ -123,7 +124,8 @@ class EventHistory(EventHistoryFields):
         """
         start = after + 1 if self.first <= after + 1 <= self.next else self.first if after < self.first else self.next
         rows: list[list[Any]] = []
-        number, end = start, min(self.next, start + SCAN_MAX)
+        number = start
+        end = min(self.next, start + SCAN_MAX)
         at = bisect_left(self._batches, (start + 1,)) - 1
         while number < end and len(rows) < EVENTS_PAGE_MAX:
             base, _, time_ms, clock = self._batches[at]

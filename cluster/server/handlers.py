@@ -63,7 +63,8 @@ class RecordHandler:
         if client.connection.unsent() > RECORD_REPLIES_UNSENT_MAX_BYTES:
             return replies.overloaded("RECORD_REPLIES_UNSENT_MAX_BYTES")
         table = self._context.table
-        known, limit = table.next_token - 1, min(max(limit, 1), LEASES_PAGE_MAX)
+        known = table.next_token - 1
+        limit = min(max(limit, 1), LEASES_PAGE_MAX)
         rows, following = table.scan_records(prefix, after_key, limit, RECORDS_PAGE_MAX_BYTES)
         return replies.encode(Status.OK, known, rows, following, self._context.batcher.queue.epoch)
 
@@ -134,7 +135,8 @@ class EndedClientHandler:
         self._context = context
 
     def end(self, client: ClientConnection, rid: int, client_id: bytes) -> None:
-        context, number = self._context, client.number
+        context = self._context
+        number = client.number
         context.connections.drop_client(client_id)
         if context.batcher.idle:
             self._search(number, rid, client_id, b"", 0)
@@ -165,7 +167,8 @@ def change_group(
     """Start one of ``GROUP_OPS``. Returns the reply, or None if it will be passed to ``reply`` later."""
     if role != "admin":
         return replies.admin_required("changing the Raft group")
-    code, given = operation[0], arguments_of(operation)
+    code = operation[0]
+    given = arguments_of(operation)
     member = given["member"]
     if member or code != Op.TRANSFER:
         try:

@@ -41,7 +41,8 @@ class Holders:
 
     def _current(self, name: bytes) -> list[Holder]:
         context = self._context
-        now_ms, wall_s = context.cluster_clock.stamp(), context.env.wall()
+        now_ms = context.cluster_clock.stamp()
+        wall_s = context.env.wall()
         return [
             Holder(node_id.decode("utf-8", "replace"), slot, token, round(wall_s - age_ms / 1000))
             for _, slot, token, node_id, _, age_ms, _, _, _, flags, *_ in context.table.rows(name, now_ms)

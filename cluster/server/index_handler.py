@@ -48,7 +48,8 @@ class IndexHandler:
     def take(self, client: ClientConnection, wants: list[list[Any]]) -> bytes:
         if client.connection.unsent() > RECORD_REPLIES_UNSENT_MAX_BYTES:
             return _UNSENT
-        reserved, now = self._reserved, self._context.env.clock()
+        reserved = self._reserved
+        now = self._context.env.clock()
         while reserved and (next(iter(reserved.values())) <= now or len(reserved) > RESERVATIONS_MAX):
             reserved.popitem(last=False)
         budget = _Budget()
@@ -103,7 +104,9 @@ class IndexHandler:
     ) -> bytes:
         if client.connection.unsent() > RECORD_REPLIES_UNSENT_MAX_BYTES:
             return _UNSENT
-        table, budget, limit = self._context.table, _Budget(), min(max(limit, 1), TAKE_MAX)
+        table = self._context.table
+        budget = _Budget()
+        limit = min(max(limit, 1), TAKE_MAX)
         starts = {after_queue: (after_time, after_key + b"\0")} if after_queue.startswith(prefix) else {}
         starts |= {row[0]: _FIRST for row in table.queues(prefix, after_queue, limit)}
         rows: list[list[Any]] = []

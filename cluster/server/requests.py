@@ -175,14 +175,16 @@ class RequestHandler(RequestHandlerFields):
         if code == Op.REVOKE or code == Op.REVOKE_TOKEN:
             return self._revoke(client, rid, operation)
         if code in GROUP_OPS:
-            hello, number = client.connection.hello, client.number
+            hello = client.connection.hello
+            number = client.number
             return change_group(
                 context.log, hello.role, hello.node_id, operation, lambda reply: context.reply(number, rid, reply)
             )
         return self._propose(client, rid, operation)
 
     def _delegate(self, client: ClientConnection, rid: int, operation: list[Any]) -> bytes | None:
-        context, number = self._context, client.number
+        context = self._context
+        number = client.number
         if (handler := context.handlers.get(operation[0])) is None:
             return replies.refused(NO_GROUP.text, NO_GROUP.hint, again=False)
         handler(client.connection, operation, lambda reply: context.reply(number, rid, reply))
@@ -200,7 +202,8 @@ class RequestHandler(RequestHandlerFields):
         to_check = 0
         if acquisition:
             given = arguments_of(operation)
-            acq_id, names = given["acq_id"], given["names"] if "names" in given else [given["name"]]
+            acq_id = given["acq_id"]
+            names = given["names"] if "names" in given else [given["name"]]
             if any(map(self._waits.queues.length, names)) and not self._waits.holds(acq_id, names):
                 return self._waits.reject(client.number, rid, acq_id, names, pack(operation))
             if code == Op.ACQUIRE_ALL:
@@ -223,7 +226,8 @@ class RequestHandler(RequestHandlerFields):
         return None
 
     def _revoke(self, client: ClientConnection, rid: int, operation: list[Any]) -> bytes | None:
-        context, number = self._context, client.number
+        context = self._context
+        number = client.number
         code, name, slot_or_token, force = operation
         if not context.batcher.queue.takes(False) or self.revocations >= REQUESTS_QUEUED_MAX:
             return replies.overloaded("REQUESTS_QUEUED_MAX")
@@ -324,7 +328,8 @@ class RequestHandler(RequestHandlerFields):
             return self.index.queues(client, *operation[1:])
         _, prefix, after_name, after_slot, limit = operation
         now_ms = self._context.cluster_clock.stamp()
-        after_slot, limit = min(after_slot, MAX_LEADERS_MAX), min(max(limit, 1), LEASES_PAGE_MAX)
+        after_slot = min(after_slot, MAX_LEADERS_MAX)
+        limit = min(max(limit, 1), LEASES_PAGE_MAX)
         rows, following = self._context.table.scan(prefix, after_name, after_slot, limit, now_ms)
         still_sorting = following == (after_name, after_slot)
         if following is not None and not rows and not (still_sorting and self._env.clock() >= until):

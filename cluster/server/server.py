@@ -82,7 +82,8 @@ class Server(ServerFields, ServerContext):
         if COMPILED.describes(self):
             fast = FastBatches(self, SLOW_BATCH_S, event_limits)
             self.connections.receive = fast.received
-            self.batcher._seal, self.apply = fast.seal, fast.apply  # type: ignore[method-assign]
+            self.batcher._seal = fast.seal  # type: ignore[method-assign]
+            self.apply = fast.apply  # type: ignore[method-assign]
 
     def _connection_gone(self, client: ClientConnection) -> None:
         self.waits.queues.drop_connection(client.number)

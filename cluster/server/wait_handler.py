@@ -48,7 +48,8 @@ class WaitHandler:
     def wait(self, client: ClientConnection, rid: int, operation: list[Any]) -> bytes | None:
         _, wait_ms, acquisition = operation
         given = arguments_of(acquisition)
-        acq_id, names = given["acq_id"], tuple(given["names"]) if "names" in given else (given["name"],)
+        acq_id = given["acq_id"]
+        names = tuple(given["names"]) if "names" in given else (given["name"],)
         packed = pack(acquisition)
         if len(set(names)) != len(names):
             return replies.bad_request("the list of names contains a duplicate")
@@ -142,7 +143,8 @@ class WaitHandler:
         return client is not None and self._context.env.clock() - client.connection.heard_at <= WAITER_SILENCE_MAX_S
 
     def free_in_s(self, waiter: QueuedAcquire, name: bytes) -> float:
-        table, clock = self._context.table, self._context.cluster_clock
+        table = self._context.table
+        clock = self._context.cluster_clock
         if table.holds(name, waiter.acq_id, clock.stamp()):
             return 0.0
         at_ms = table.next_free(name, waiter.max_leaders, clock.stamp())

@@ -82,7 +82,9 @@ class Journal(JournalFields):
         self._meta = meta
         self._entries = list(entries)
         self._starts = list(starts)
-        self._old_terms, self._old_sizes, self._old_starts = array("Q"), array("I"), array("Q")
+        self._old_terms = array("Q")
+        self._old_sizes = array("I")
+        self._old_starts = array("Q")
         self._old_bytes = 0
         self._kept: list[Entry] = []
         self.loaded_bytes = sum(map(_size, self._entries))

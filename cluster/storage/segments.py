@@ -173,7 +173,8 @@ class SegmentLog(SegmentLogFields):
         if segment.used + size > segment.header.capacity:
             segment = self._begin(max(self._segment_bytes, r.HEADER_BYTES + size))
             self._prepare()
-        position, settled = self.end, self.settled
+        position = self.end
+        settled = self.settled
         if self.failed is None:
             if not self._writes or self._writes[-1][0] is not segment:
                 self._writes.append((segment, segment.used, []))
@@ -269,7 +270,8 @@ class SegmentLog(SegmentLogFields):
         removes segments, so the segment cannot be removed during the read.
         """
         segment = next(segment for segment in self._segments if starts[0] < segment.end)
-        header, size = segment.header, min(end, segment.end) - starts[0]
+        header = segment.header
+        size = min(end, segment.end) - starts[0]
         entries: list[Entry] = []
 
         def work() -> None:
@@ -384,7 +386,10 @@ class SegmentLog(SegmentLogFields):
 
     def _start_group(self) -> None:
         group = self._writes
-        self._group, self._group_end, self._group_keeps_from, self._writes = group, self.end, self._keep_from, []
+        self._group = group
+        self._group_end = self.end
+        self._group_keeps_from = self._keep_from
+        self._writes = []
         self._group_began_s = self._env.clock()
         self._group_callbacks, self._callbacks = self._callbacks, []
         segment, offset, records = group[0]
@@ -400,7 +405,8 @@ class SegmentLog(SegmentLogFields):
         if error is not None:
             self._fail(error)
             return
-        self.settled, keep_from = self._group_end, self._group_keeps_from
+        self.settled = self._group_end
+        keep_from = self._group_keeps_from
         self.syncs += 1
         if self._callbacks:
             with suppress(OSError):  # The error is reported through ``on_error``.
@@ -416,7 +422,8 @@ class SegmentLog(SegmentLogFields):
 
     def _settle_now(self) -> None:
         self._write_and_settle((self._group or []) + self._writes)
-        self._group, self._writes = None, []
+        self._group = None
+        self._writes = []
         self.settled = self.end
 
     def _drop(self, keep_from: int) -> None:

@@ -63,7 +63,8 @@ class SnapshotFile:
         self._name = name
         self._path = path = posixpath.join(directory, name)
         with closing(disk.open(name)) as file:
-            raw, found = file.pread(_START, 0), file.size()
+            raw = file.pread(_START, 0)
+            found = file.size()
         if len(raw) < _START:
             raise StorageDamaged(path, len(raw), "the file is truncated" if raw else "the file is empty")
         magic, version, _, self._block_bytes, self.index, self.term, self.size = _HEADER.unpack_from(raw)
@@ -86,7 +87,8 @@ class SnapshotFile:
         """Return the block that contains this offset of the snapshot."""
         number = offset // self._block_bytes
         start = number * self._block_bytes
-        size, position = min(self._block_bytes, self.size - start), _START + start + number * _CRC.size
+        size = min(self._block_bytes, self.size - start)
+        position = _START + start + number * _CRC.size
         with closing(self._disk.open(self._name)) as file:
             raw = file.pread(size + _CRC.size, position)
         data = raw[:size]

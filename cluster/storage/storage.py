@@ -255,7 +255,8 @@ def _open_journal(found: DirectoryFiles, files: SegmentLog, meta: Meta) -> Journ
     files.adopt(found.log, found.segments)
     journal = Journal(files, meta, found.log.entries, found.log.starts)
     if found.snapshot and not entries_kept(found):
-        index, term = found.snapshot.index, found.snapshot.term
+        index = found.snapshot.index
+        term = found.snapshot.term
         logger.warning(
             "journal.reset index=%d term=%d discarding the journal because the snapshot supersedes it", index, term
         )
@@ -309,7 +310,9 @@ def read_files(disk: Disk) -> DirectoryFiles:
 
 def check_files(found: DirectoryFiles) -> None:
     """Raise StorageDamaged if the files are individually valid but inconsistent with each other."""
-    state, log, snapshot = found.state, found.log, found.snapshot
+    state = found.state
+    log = found.log
+    snapshot = found.snapshot
     first_segment = found.segments[0].name if found.segments else segment_files.segment_name(1)
     if state is None:
         # A node writes its meta file before any snapshot or record. If those exist without it, the meta file was lost
@@ -341,6 +344,7 @@ def entries_kept(found: DirectoryFiles) -> Sequence[Entry]:
     entries = found.log.entries if found.log else []
     if not entries or found.snapshot is None:
         return entries
-    index, term = found.snapshot.index, found.snapshot.term
+    index = found.snapshot.index
+    term = found.snapshot.term
     pos = index - entries[0][INDEX]
     return entries if pos < len(entries) and (pos < 0 or entries[pos][TERM] == term) else ()

@@ -23,14 +23,16 @@ def fetch_backup(backend: RaftBackend, *, any_node: bool, timeout_s: float) -> b
         UsageError: the client does not have the admin role.
         Unavailable, ProtocolError: the download failed. Nothing was changed.
     """
-    made, data = b"", bytearray()
+    made = b""
+    data = bytearray()
     while True:
         next_piece = Operation("snapshot save", (int(Op.BACKUP), made, len(data)), _piece, anywhere=any_node)
         backup_id, size, offset, piece = backend.run(backend.request(next_piece, timeout_s))
         if backup_id != made or offset != len(data):
             # The chunk belongs to another backup, because a different node replied or this node discarded the first
             # one. Start over.
-            made, data = backup_id, bytearray()
+            made = backup_id
+            data = bytearray()
             if offset:
                 continue
         data += piece
@@ -39,10 +41,12 @@ def fetch_backup(backend: RaftBackend, *, any_node: bool, timeout_s: float) -> b
 
 
 def _piece(reply: Reply) -> Piece:
-    backup_id, piece = reply[1], reply[4]
+    backup_id = reply[1]
+    piece = reply[4]
     if type(backup_id) is not bytes or type(piece) is not bytes:
         raise ValueError("malformed backup chunk")
-    size, offset = replies.number(reply, 2), replies.number(reply, 3)
+    size = replies.number(reply, 2)
+    offset = replies.number(reply, 3)
     if not piece or offset + len(piece) > size:
         raise ValueError("the chunk is empty or extends past the end of the backup")
     return backup_id, size, offset, piece

@@ -238,7 +238,8 @@ class Registrations(LinkListener):
             registration = self._all[key] = CandidateRegistration(self._dispatcher, group, name, encoded)
         elif registration.group is not group and registration.group.remove(registration):
             group.add(registration)
-        registration.group, registration.encoded = group, encoded
+        registration.group = group
+        registration.encoded = encoded
         registration.users += 1
         return registration
 

@@ -100,7 +100,8 @@ class NodeConnection:
         self._tail = b""
         self._out: list[bytes] = []
         # The number of flushes done on behalf of calling threads, and its value at the last wake-up request.
-        self._flushes, self._woken_after = 0, -1
+        self._flushes = 0
+        self._woken_after = -1
         self._sent = SentLog()
         self._next_rid = 1
         self._closed = False
@@ -263,7 +264,8 @@ class NodeConnection:
         """Handle one frame. Raises ValueError if it is malformed."""
         if type(message) is not list or not 2 <= len(message) <= 3 or type(message[0]) is not int:
             raise ValueError("malformed reply")
-        rid, reply = message[0], checked_reply(message[1])
+        rid = message[0]
+        reply = checked_reply(message[1])
         if rid == 0:
             self._owner.pushed(self, reply)
             return

@@ -38,7 +38,8 @@ class DirectLink:
         self._received = bytearray()
         self._reply: asyncio.Future[list[Any]] | None = None
         self.on_news: Callable[[], object] = lambda: None
-        connection.on_closed, connection.on_data = self._closed, self._read
+        connection.on_closed = self._closed
+        connection.on_data = self._read
 
     @classmethod
     async def open(cls, env: Env, connector: Connector, address: str, hello: Hello) -> DirectLink:

@@ -225,7 +225,8 @@ class LeaderLink:
         if len(push) < 3 or type(push[1]) is not int or not isinstance(push[2], str):
             self.connection_closed(connection, "protocol error: malformed push message")
             return
-        epoch, leader = push[1], push[2]
+        epoch = push[1]
+        leader = push[2]
         if leader == connection.node_id and epoch > 0:
             self._lead(epoch)
             return
@@ -299,8 +300,10 @@ class LeaderLink:
 
     async def _discover(self, discovery: Discovery) -> None:
         await discovery.refresh(self._env)
-        now, found = self._env.clock(), discovery.addresses
-        self._discovering, self._discover_at = None, now + DISCOVER_AGAIN_S
+        now = self._env.clock()
+        found = discovery.addresses
+        self._discovering = None
+        self._discover_at = now + DISCOVER_AGAIN_S
         # Any replica redirects to the leader, so a sample is enough. The same answer gives the same sample.
         sample = sorted(found, key=lambda address: zlib.crc32(self._hello.incarnation + address.encode()))
         if self._search.discovered([*self._connector.endpoints, *sample[:ENDPOINTS_MAX]], now):

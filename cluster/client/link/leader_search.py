@@ -63,7 +63,8 @@ class LeaderSearch:
 
     def discovered(self, endpoints: list[str], now: float) -> bool:
         """Replace the endpoints. Returns whether there is a new one, which is then due immediately."""
-        before, self._endpoints = set(self._order), endpoints
+        before = set(self._order)
+        self._endpoints = endpoints
         self._update_order()
         new = [address for address in self._order if address not in before]
         if new:

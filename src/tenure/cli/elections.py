@@ -116,7 +116,8 @@ def _error_summary(error: ElectionError) -> str:
 
 
 def _details(election: ElectionStatus) -> str:
-    is_group, error = election.max_leaders > 1, election.last_error
+    is_group = election.max_leaders > 1
+    error = election.last_error
     places = [f"key {key}, " for key in election.keys] or [
         f"slot {each.slot}, " * is_group for each in election.leaders
     ]

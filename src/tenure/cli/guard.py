@@ -595,7 +595,8 @@ def _write_to_stderr(line: bytes) -> None:
 
 
 def main(argv: list[str]) -> int:
-    control, status = int(argv[0]), int(argv[1])
+    control = int(argv[0])
+    status = int(argv[1])
     deadline, term_lead, kill_lead, grace = map(float, argv[2:6])
     keep_daemons, command_only = (flag == "True" for flag in argv[6:8])
     guard = Guard(control, status, State(deadline, term_lead, kill_lead, grace, keep_daemons), command_only)

@@ -40,7 +40,8 @@ def check(args: argparse.Namespace) -> tuple[list[Problem], float]:
     from tenure.health.check import OUTAGES, read_facts
 
     with connect(args.connect, wait=False, **client_arguments(args)) as coordinator:
-        problems, grants_in_s = coordinator.problems(), 0.0
+        problems = coordinator.problems()
+        grants_in_s = 0.0
         if not any(each.kind in OUTAGES for each in problems):
             with contextlib.suppress(CoordinationError):
                 grants_in_s = without_loop(read_facts(coordinator)).grants_in_s

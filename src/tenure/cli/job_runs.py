@@ -65,7 +65,8 @@ def failures(coordinator: Coordinator, args: argparse.Namespace) -> int:
         emit_json({"failures": plain(found)})
         return 0
     for group in group_failures(found):
-        newest, others = group[0], [each.id for each in group[1 : IDS_SHOWN + 1]]
+        newest = group[0]
+        others = [each.id for each in group[1 : IDS_SHOWN + 1]]
         where = f" on {newest.node_id}" if newest.node_id else ""
         emit(printable(f"{newest.at:%A} {moment(newest.at)}  run {newest.id}{where}, now {newest.state}") + "\n")
         if others:
@@ -130,7 +131,8 @@ def _confirm_extra_run(args: argparse.Namespace, about: Registration) -> None:
 
 
 def run_now(coordinator: Coordinator, args: argparse.Namespace) -> int:
-    name, due = args.job, None if args.due is None else aware_time(args.due, "--due")
+    name = args.job
+    due = None if args.due is None else aware_time(args.due, "--due")
     about = _registration(coordinator, name)
     if due is None and about is not None and about.times is not None:
         _confirm_extra_run(args, about)

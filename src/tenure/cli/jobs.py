@@ -165,7 +165,8 @@ def _jobs_table(jobs: Sequence[JobStatus]) -> str:
 
 
 def _job_row(found: JobStatus) -> tuple[object, ...]:
-    job, by_state = status.job_state(found), found.unread + Counter[str](run.state for run in found.open)
+    job = status.job_state(found)
+    by_state = found.unread + Counter[str](run.state for run in found.open)
     last = f"{moment(job.runs[0].due)} {_outcome(job.runs[0])}" if job.runs else None
     counts = ", ".join(f"{count} {state}" for state, count in sorted(by_state.items()))
     progress = next(((run.items, _item(run.after)) for run in job.open if run.after is not None), (None, None))
@@ -298,7 +299,8 @@ def _show_job(coordinator: Coordinator, args: argparse.Namespace) -> int:
 
 def _find_item(coordinator: Coordinator, args: argparse.Namespace) -> tuple[RunState, str | None]:
     """Return the outcome of an item, and a remark if the job's latest loop has none for it."""
-    storage, item = JobStorage(coordinator), search.typed_item(args.item)
+    storage = JobStorage(coordinator)
+    item = search.typed_item(args.item)
     run = coordinator.jobs.item(args.job, item, args.id)
     why = without_loop(search.remark_on_item(storage, args.job, item, args.id))
     if run is None:

@@ -243,7 +243,8 @@ async def until_signal(work: Coroutine[Any, Any, T], signals: asyncio.Queue[int]
     If ``work`` completes despite the cancellation, its result is cleaned up: a lease is released, and a coordinator is
     closed.
     """
-    task, number = asyncio.ensure_future(work), asyncio.ensure_future(next_terminating_signal(signals))
+    task = asyncio.ensure_future(work)
+    number = asyncio.ensure_future(next_terminating_signal(signals))
     await asyncio.wait({task, number}, return_when=asyncio.FIRST_COMPLETED)
     if not number.done():
         number.cancel()

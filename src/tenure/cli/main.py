@@ -185,7 +185,8 @@ def _dispatch(argv: list[str], prog: str) -> int:
     rest: list[str] | None = None
     if "--" in argv:
         at = argv.index("--")
-        argv, rest = argv[:at], argv[at + 1 :]
+        rest = argv[at + 1 :]
+        argv = argv[:at]
     parser = make_parser(name, action, prog)
     args = parser.finish(parser.parse_intermixed_args(argv))
     args.rest = rest

@@ -477,7 +477,8 @@ class Backend(ABC):
         Returns None if there is nothing to wait for. Otherwise returns the reason why the lease had already ended, or
         an empty string if it was still held.
         """
-        outcome, until = Outcome(outcome), lease.deadline()
+        outcome = Outcome(outcome)
+        until = lease.deadline()
         if not lease.free_early and (lease.interrupted or outcome in (Outcome.CANCELLED, Outcome.LOST)):
             # The work was interrupted, and part of it may still be running elsewhere. Stop renewing the lease and let
             # it expire.

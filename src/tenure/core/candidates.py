@@ -127,7 +127,8 @@ def checked(candidate: object) -> CandidateInfo:
     """Validate the fields that a candidate supplies. Raises UsageError if one is invalid."""
     if not isinstance(candidate, CandidateInfo):
         raise UsageError(f"info must be a CandidateInfo, got {type(candidate).__name__}", "pass CandidateInfo(node_id)")
-    weight, rank = candidate.weight, candidate.rank
+    weight = candidate.weight
+    rank = candidate.rank
     if isinstance(weight, bool) or not isinstance(weight, (int, float)):
         raise UsageError(f"weight must be a number, got {type(weight).__name__}", "pass 0 or more")
     if not 0 <= weight <= sys.float_info.max:

@@ -65,7 +65,8 @@ class Codec:
 
     def _converters(self, hint: Any) -> tuple[_Convert | None, _Convert | None]:
         """Return the functions that dump and load a value of this type, or None where there is nothing to do."""
-        origin, arguments = typing.get_origin(hint), typing.get_args(hint)
+        origin = typing.get_origin(hint)
+        arguments = typing.get_args(hint)
         if hint in self._custom:
             return None, self._custom[hint]
         if origin in (list, tuple):

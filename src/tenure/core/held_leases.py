@@ -153,7 +153,8 @@ class HeldLeases(LoopListener):
 
     def _arm(self, lease: LeaseState) -> None:
         """Set the lease's timer for its next renewal, its expiry warning or its expiry, whichever comes first."""
-        now, deadline = self.clock(), lease.own_deadline
+        now = self.clock()
+        deadline = lease.own_deadline
         warn_at = max(deadline, lease.runs_until) - lease.lease_ms / 1000 * (1 - WARN_AT)
         if not lease.auto_extend and not lease.warned:
             if now >= warn_at:

@@ -159,7 +159,8 @@ class LeaseState:
     def _ended(self) -> bool:
         if not self.reason and this_process() is not self.process:
             # Do not take the lock, because a thread in the parent may have been holding it during the fork.
-            self.was_lost, self.reason = True, LossReason.PROCESS_FORKED
+            self.was_lost = True
+            self.reason = LossReason.PROCESS_FORKED
         return bool(self.reason)
 
     def over(self) -> bool:
@@ -197,7 +198,8 @@ class LeaseState:
             if self.reason:
                 return False
             # Set ``reason`` last, so that a thread that reads it without the lock also sees the other two fields.
-            self.was_lost, self.detail = True, detail
+            self.was_lost = True
+            self.detail = detail
             self.reason = reason
             return True
 
@@ -211,7 +213,8 @@ class LeaseState:
         with self.owner.guard:
             if self.released_by_holder:
                 return None
-            self.released_by_holder, self.handle = True, None
+            self.released_by_holder = True
+            self.handle = None
             reason = self.reason
             if not reason:
                 self.reason = LossReason.RELEASED

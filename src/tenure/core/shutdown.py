@@ -107,7 +107,8 @@ class Shutdown(ExitHook):
 
     def on_exit(self) -> None:
         """Flush pending releases at interpreter exit, and hand over a vote. Leases that are still held remain."""
-        waiter, drain = ThreadWaiter(), self.drain
+        waiter = ThreadWaiter()
+        drain = self.drain
         # The master process of a prefork server usually exits like this, and is the last process of its replica.
         drain_s = drain.timeout_s if drain is not None and drain.is_needed_at_exit() else 0.0
         # Daemon threads keep working during the drain, so their leases must not expire.
@@ -153,7 +154,8 @@ class Shutdown(ExitHook):
 
         ``flush_until`` is the deadline for the in-flight requests, or 0 while still waiting for the leases.
         """
-        loop, held = self._loop, self._held
+        loop = self._loop
+        held = self._held
         self._timer = None
         now = loop.clock()
         held.remove_ended()

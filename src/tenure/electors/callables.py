@@ -66,18 +66,20 @@ def check_returned(action: Callable[..., object], value: object) -> UsageError |
     if type(value) in _PLAIN_RESULT_TYPES:
         return None
     if inspect.iscoroutine(value):
-        kind, hint = "a coroutine", "it was closed before it ran; use AsyncLeaderElector for coroutines"
+        kind = "a coroutine"
+        hint = "it was closed before it ran; use AsyncLeaderElector for coroutines"
     elif inspect.isgenerator(value):
-        kind, hint = "a generator", f"it was closed before it ran: {_RUNS_LATER_HINT}"
+        kind = "a generator"
+        hint = f"it was closed before it ran: {_RUNS_LATER_HINT}"
     elif inspect.isasyncgen(value):
-        kind, hint = "an async generator", f"it was not run: {_RUNS_LATER_HINT}"
+        kind = "an async generator"
+        hint = f"it was not run: {_RUNS_LATER_HINT}"
     elif isinstance(value, (concurrent.futures.Future, asyncio.Future)):
-        kind, hint = (
-            "a future",
-            "it was cancelled so that it would not run without the lease; wait for the result before returning",
-        )
+        kind = "a future"
+        hint = "it was cancelled so that it would not run without the lease; wait for the result before returning"
     elif inspect.isawaitable(value):
-        kind, hint = "an awaitable", "use AsyncLeaderElector instead"
+        kind = "an awaitable"
+        hint = "use AsyncLeaderElector instead"
     else:
         return None
     _cancel_work(value)

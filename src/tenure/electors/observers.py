@@ -72,7 +72,8 @@ class RunReport:
 
     def settled(self, method: str, **fields: Any) -> None:
         """Report that the wait for the lease has ended. ``fields`` are set on this event and all later ones."""
-        now, at = self._listeners.clock(), _wall_time()
+        now = self._listeners.clock()
+        at = _wall_time()
         self._event = replace(self._event, began_at=at, at=at, waited=now - self._since, **fields)
         self._since = now
         self._listeners.notify(method, self._event)

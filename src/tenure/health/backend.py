@@ -185,7 +185,8 @@ def _static_group(group: GroupFacts) -> Iterator[_Found]:
 
 def _nodes(group: GroupFacts) -> Iterator[_Found]:
     for node in group.nodes:
-        address, votes = node.address, node.address in group.voters
+        address = node.address
+        votes = node.address in group.voters
         needed_bytes = min(DISK_FREE_MIN_BYTES, node.disk_total_bytes // 2)
         if votes and node.disk_free_bytes is not None and node.disk_free_bytes < needed_bytes:
             message = f"The disk of node {address} has {node.disk_free_bytes >> 20} MiB left, and the node stops when"

@@ -118,7 +118,8 @@ class Application(ABC):
         """
 
         def decorate(function: Any) -> Any:
-            job_is_async, each = is_async(function), settings.each
+            job_is_async = is_async(function)
+            each = settings.each
             if is_async(each) and not job_is_async:
                 raise UsageError(
                     f"job {name!r} is a synchronous function, but its each= function is async",

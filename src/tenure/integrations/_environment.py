@@ -191,7 +191,9 @@ def run_command(settings: Settings, words: Sequence[str], prog: str) -> int:
     # Import the command-line interface lazily, because only ``manage.py tenure`` and ``flask tenure`` need it.
     from tenure.cli.main import run
 
-    variables, url, namespace = _client_variables(settings), target_of(settings), settings.get("NAMESPACE")
+    variables = _client_variables(settings)
+    url = target_of(settings)
+    namespace = settings.get("NAMESPACE")
     if not url and callable(discover := settings.get("DISCOVER")):
         variables[DISCOVER.variable] = _text(found if isinstance(found := discover(), str) else list(found))
     if namespace and lookup.is_url(url):

@@ -69,7 +69,10 @@ class SchedulerListing:
     def __init__(
         self, coordinator: Coordinator, kind: Kind, owner: str, entries: Entries, *, default_name: bool
     ) -> None:
-        self._coordinator, self._kind, self._owner, self._entries = coordinator, kind, owner, entries
+        self._coordinator = coordinator
+        self._kind = kind
+        self._owner = owner
+        self._entries = entries
         self._storage = JobStorage(coordinator.blocking, TIMEOUT_S)
         self._prefix = "" if default_name else f"{owner}:"
         self._pending_runs: deque[tuple[str, Summary]] = deque(maxlen=PENDING_RUNS_MAX)
@@ -94,11 +97,13 @@ class SchedulerListing:
         success: Literal["done", "sent"] = "done",
     ) -> None:
         """Queue a run to be added to the entry's history."""
-        began, end = due.timestamp(), ended.timestamp()
+        began = due.timestamp()
+        end = ended.timestamp()
         due_ms = ms_of(began)
         run = Summary(run_id(due_ms), success if error is None else "failed", end, began, due_ms)
         if error is not None:
-            run.error, run.traceback = describe(error), traceback_of(error)
+            run.error = describe(error)
+            run.traceback = traceback_of(error)
         self._pending_runs.append((self._prefix + name, run))
 
     def changed(self) -> None:
@@ -121,7 +126,9 @@ class SchedulerListing:
                 self._guarded(lambda: without_loop(self._write_history(lease)))
 
     def _maintain(self, lease: Lease) -> None:
-        self._times, self._cursors, clock = None, {}, self._coordinator.monotonic
+        self._times = None
+        self._cursors = {}
+        clock = self._coordinator.monotonic
         while self._lease is lease and lease.confidence != "lost":
             self._changed.clear()
             began = clock()
@@ -161,7 +168,8 @@ class SchedulerListing:
                 return
             if name not in self._cursors:
                 self._cursors[name] = await storage.read(Cursor, name) or Cursor()
-            cursor, next_ms = self._cursors[name], None if entry.next_run is None else ms_of(entry.next_run.timestamp())
+            cursor = self._cursors[name]
+            next_ms = None if entry.next_run is None else ms_of(entry.next_run.timestamp())
             if abs((next_ms or 0) - (cursor.next_ms or 0)) > NEXT_STEP_MS:
                 await self._write_cursor(storage, name, replace(cursor, next_ms=next_ms))
             control = storage.control(name)
@@ -209,7 +217,8 @@ class SchedulerListing:
         await self._storage.forget(name, keep_control=control is not None and control.paused)
 
     async def _write_history(self, lease: Lease) -> None:
-        unrecorded, listed = self._storage.shared.unrecorded, self._times
+        unrecorded = self._storage.shared.unrecorded
+        listed = self._times
         if listed is None:
             return
         while self._pending_runs:

@@ -58,7 +58,8 @@ class RunClaims:
             paused: record the runs as handled, but do not return them for dispatch.
         """
         job = copy_of(job)
-        key, found = self._key(store, job.id, shared=added is None), job.next_run_time
+        key = self._key(store, job.id, shared=added is None)
+        found = job.next_run_time
         with self._writing:
             record = self._records.get(key, timeout=TIMEOUT_S)
             before = None if record is None else record.value

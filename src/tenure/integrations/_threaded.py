@@ -47,7 +47,8 @@ class _Runner:
             if self._thread is not None:
                 return
             began: concurrent.futures.Future[None] = concurrent.futures.Future()
-            self._stop, self._stopped = concurrent.futures.Future(), threading.Event()
+            self._stopped = threading.Event()
+            self._stop = concurrent.futures.Future()
             thread = DaemonThread("tenure application", call_user_code, lambda: asyncio.run(self._run(began)))
             thread.start()
             began.result()
@@ -74,7 +75,8 @@ class _Runner:
                     self._stop.set_result(None)
                 self._stopped.wait()
                 self._thread.join(LOOP_EXIT_TIMEOUT_S)
-                self.has_stuck_call, self._thread = self._thread.is_alive(), None
+                self.has_stuck_call = self._thread.is_alive()
+                self._thread = None
 
 
 class ThreadedApplication(Application):

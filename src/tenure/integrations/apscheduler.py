@@ -150,7 +150,9 @@ class _LeaderMixin(BaseScheduler):
             self._added[event.jobstore, event.job_id] = _now()
 
     def _note_run(self, event: Any) -> None:
-        name, due, error = _listing_name(event.jobstore, event.job_id), event.scheduled_run_time, event.exception
+        name = _listing_name(event.jobstore, event.job_id)
+        due = event.scheduled_run_time
+        error = event.exception
         self._listing.note(name, due, datetime.now(timezone.utc), error)
 
     def _note_removal(self, event: Any) -> None:
@@ -263,7 +265,8 @@ class _LeaderMixin(BaseScheduler):
         if lease is None:
             return self._refresh if self.state == STATE_RUNNING or self._latch is not None else None
         self._listing.lead(lease)
-        began, view = _now(), _Round(self, lease, claim)
+        began = _now()
+        view = _Round(self, lease, claim)
         wait: float | None = None
         try:
             self._in_round = True
@@ -323,7 +326,9 @@ class _Round(_View):
 
     def __init__(self, scheduler: _LeaderMixin, lease: Lease, claim: Claimer) -> None:
         super().__init__(scheduler)
-        self._scheduler, self._held, self._claimer = scheduler, lease, claim
+        self._scheduler = scheduler
+        self._held = lease
+        self._claimer = claim
         # ``postponed`` is the backend error that prevented a claim. ``failure`` is an error from a job store or an
         # executor.
         self.postponed: CoordinationError | None = None
@@ -477,7 +482,8 @@ class AsyncIOScheduler(_LeaderMixin, _AsyncIOScheduler):
         self._eventloop.call_soon_threadsafe(super()._run_now, job)
 
     def _claim_all(self) -> tuple[Lease | None, Claimer]:
-        lease, now = self._join_election(), datetime.now(self.timezone)
+        lease = self._join_election()
+        now = datetime.now(self.timezone)
         claims: dict[tuple[str, str], DueClaim] = {}
         errors: list[Exception] = []
         for alias, store in self._jobstores.copy().items():

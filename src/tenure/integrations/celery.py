@@ -118,7 +118,8 @@ class Scheduler(beat.Scheduler):
         except CoordinationError as error:
             # No task was sent, so due entries stay due, either for this beat or for the next leader.
             log.warning("celery.postponed name=%s reason=%s", self._name, error)
-            self._token, wait = 0, POLL_S
+            self._token = 0
+            wait = POLL_S
         self._just_sent = self._just_sent and not wait
         return wait
 
@@ -191,7 +192,8 @@ class Scheduler(beat.Scheduler):
 
     def _restore(self, entry: Any, value: bytes | None) -> None:
         began, count = self._initial.setdefault(entry.name, (entry.last_run_at, entry.total_run_count))
-        entry.last_run_at, entry.total_run_count = began, count
+        entry.last_run_at = began
+        entry.total_run_count = count
         if value is None:
             return
         text, _, rest = value.decode().partition(" ")
@@ -203,7 +205,8 @@ class Scheduler(beat.Scheduler):
         # Do the same, but never discard a run that happened after this beat started.
         kept = clock == self._clock and entry.name in self.app.conf.beat_schedule
         if kept or last.timestamp() > began.timestamp():
-            entry.last_run_at, entry.total_run_count = last, int(runs or count)
+            entry.last_run_at = last
+            entry.total_run_count = int(runs or count)
 
     @property
     def _clock(self) -> str:
@@ -248,7 +251,8 @@ class Scheduler(beat.Scheduler):
         return result
 
     def _send(self, entry: Any, *args: Any, **kwargs: Any) -> Any:
-        began, failure = datetime.now(timezone.utc), None
+        began = datetime.now(timezone.utc)
+        failure = None
         try:
             return super().apply_async(entry, *args, **kwargs)
         except beat.SchedulingError as error:

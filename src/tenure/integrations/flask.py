@@ -90,7 +90,8 @@ class Tenure(ThreadedApplication):
         """
         from tenure.web.hosted import HostedDashboard, HostRequest
 
-        blueprint, hosted = Blueprint("tenure", __name__), HostedDashboard(self.coordinator)
+        blueprint = Blueprint("tenure", __name__)
+        hosted = HostedDashboard(self.coordinator)
 
         def dashboard(path: str = "") -> BaseResponse:
             if isinstance(found := current_app.ensure_sync(user)(), BaseResponse):
@@ -120,5 +121,6 @@ class Tenure(ThreadedApplication):
 
 def _csrf() -> tuple[str, str] | None:
     """Return the header name and token that Flask-WTF's ``CSRFProtect`` expects, or None if it is not in use."""
-    headers, token = current_app.config.get("WTF_CSRF_HEADERS"), current_app.jinja_env.globals.get("csrf_token")
+    headers = current_app.config.get("WTF_CSRF_HEADERS")
+    token = current_app.jinja_env.globals.get("csrf_token")
     return (headers[0], token()) if headers and callable(token) else None

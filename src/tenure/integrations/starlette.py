@@ -115,10 +115,13 @@ class Tenure(Application):
 
         from tenure.web.hosted import HostedDashboard, HostRequest
 
-        router, hosted, dependency = APIRouter(), HostedDashboard(self.coordinator), Depends(user)
+        router = APIRouter()
+        hosted = HostedDashboard(self.coordinator)
+        dependency = Depends(user)
 
         async def dashboard(request: Request, found: Any = dependency) -> Response:
-            path, query = request.path_params["path"], request.scope["query_string"]
+            path = request.path_params["path"]
+            query = request.scope["query_string"]
             host_request = HostRequest(request.method, path, query, request.headers.items(), await request.body())
             return Response(*await hosted.handle(host_request, found))
 

@@ -45,15 +45,18 @@ class Client:
 
     async def run(self, id: RunId, args: Sequence[object]) -> RunState:
         """Submit a run and make one attempt, unless it is not due or another worker holds it."""
-        job, storage = self._job, self._job.storage
+        job = self._job
+        storage = self._job.storage
         # A drain never delays a call from inside another job, because that would leave the outer step in doubt.
-        backend, nested = storage.backend, current_call.get() is not None
+        backend = storage.backend
+        nested = current_call.get() is not None
         active = ActiveJob(job)
         try:
             while True:
                 while not nested and job.waits_for_drain(direct=True) and not job.stopping.is_set():
                     await storage.sleep(DRAIN_POLL_S)
-                notified, new = backend.drain_period(), await self.submitter.prepare(id, args)
+                notified = backend.drain_period()
+                new = await self.submitter.prepare(id, args)
                 state = await direct.call(job, functools.partial(self._run, new, nested))
                 # If a drain has interrupted the attempt, continue afterwards, because the job may have no worker.
                 if state.state != "ready" or backend.drain_period() == notified or job.stopping.is_set():
@@ -62,7 +65,8 @@ class Client:
             active.forget()
 
     async def _run(self, new: StoredRun, nested: bool, runner: Runner) -> RunState:
-        job, storage = self._job, self._job.io
+        job = self._job
+        storage = self._job.io
         await storage.refresh_controls()
         async with (
             holding(job, [run_lease_name(new)], 0.0) as own,
@@ -92,7 +96,9 @@ class Client:
 
     async def _maintain(self) -> None:
         """Periodically update the history and delete old records, since a job used only from scripts has no worker."""
-        job, storage, now = self._job, self._job.io, self._job.io.monotonic()
+        job = self._job
+        storage = self._job.io
+        now = self._job.io.monotonic()
         if now >= self._history_at:
             self._history_at = now + HISTORY_S
             await storage.record_history(job.name)

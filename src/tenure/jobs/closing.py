@@ -44,7 +44,9 @@ class ActiveJob:
     """
 
     def __init__(self, job: Definition, served: ServedJob | None = None) -> None:
-        self.job, self.served, self.backend = job, served, job.storage.backend
+        self.job = job
+        self.served = served
+        self.backend = job.storage.backend
         self._loop = None if job.storage.blocks else asyncio.get_running_loop()
         # Only a started blocking job has its own threads.
         self._needs_thread = None if served is not None and job.storage.blocks else threading.get_ident()

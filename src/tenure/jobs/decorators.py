@@ -170,7 +170,8 @@ def scheduled(coordinator: AnyCoordinator, name: str, settings: ScheduleSettings
     ...     with report:
     ...         pass  # The schedule runs in the background until the block ends.
     """
-    blocking, awaited = decorator(Job, coordinator, name, settings), decorator(AsyncJob, coordinator, name, settings)
+    blocking = decorator(Job, coordinator, name, settings)
+    awaited = decorator(AsyncJob, coordinator, name, settings)
 
     def decorate(function: Any, /) -> Any:
         return (awaited if is_async(function) else blocking)(function)
@@ -229,7 +230,8 @@ class _JobBase(Generic[F_co]):
     _active: ActiveJob
 
     def __init__(self, definition: Definition) -> None:
-        self._job, self._client = definition, Client(definition)
+        self._job = definition
+        self._client = Client(definition)
         self._served: ServedJob | None = None
         self._started_in: object = None
         reset_sigterm_in_children()
@@ -264,7 +266,8 @@ class _JobBase(Generic[F_co]):
         job.started_at = job.storage.monotonic()
         served = ServedJob(job, runner)
         self._active = ActiveJob(job, served)
-        self._served, self._started_in = served, this_process()
+        self._started_in = this_process()
+        self._served = served
         serve(served)
 
     def _stop_new_runs(self) -> None:
@@ -279,7 +282,9 @@ class _JobBase(Generic[F_co]):
     def _renew(self) -> None:
         """Reset a closed job so that it can be started again, for example between an application's tests."""
         self._job = self._job.copy()
-        self._client, self._served, self._started_in = Client(self._job), None, None
+        self._client = Client(self._job)
+        self._served = None
+        self._started_in = None
 
 
 class Job(_JobBase[F_co]):

@@ -230,7 +230,8 @@ class Definition:
     @classmethod
     def of(cls, storage: JobStorage, name: str, given: JobSettings | ScheduleSettings) -> Definition:
         """Validate the options and create a definition. Raises UsageError if an option is invalid."""
-        name, zone = job_name(name), timezone.utc if given.timezone is DEFAULT_ZONE else zone_of(given.timezone)
+        name = job_name(name)
+        zone = timezone.utc if given.timezone is DEFAULT_ZONE else zone_of(given.timezone)
         common = cls(storage, name, zone, None, arguments.lease_ms(given.lease_time) / 1000, on_error=given.on_error)
         if given.timeout is not None:
             common.timeout = arguments.duration_ms(given.timeout, "timeout", 1, YEARS_MS) / 1000
@@ -245,9 +246,11 @@ class Definition:
     @staticmethod
     def _for_job(common: Definition, given: JobSettings) -> Definition:
         """Add the options that only ``tenure.job`` has."""
-        name, zone = common.name, common.zone
+        name = common.name
+        zone = common.zone
         _check_callable(given.each, "each", "(run, after) and returns the next page of items")
-        timed, shared = given.every is not None or given.cron is not None, _resources(given.resources)
+        timed = given.every is not None or given.cron is not None
+        shared = _resources(given.resources)
         concurrency = _count(given.concurrency, "concurrency", CONCURRENCY_MAX)
         item_concurrency = _count(given.item_concurrency, "item_concurrency", ITEM_CONCURRENCY_MAX)
         if given.each is None and (item_concurrency > 1 or given.item_rate is not None):
@@ -297,12 +300,16 @@ class Definition:
     def registration(self) -> Registration:
         found = Registration(self.name, "schedule" if self.single_attempt else "job")
         found.version = None if self.single_attempt else self.version
-        found.late_after, found.timeout = self.late_after, self.timeout
+        found.late_after = self.late_after
+        found.timeout = self.timeout
         found.resources = list(self.resources) if self.shares_resources else []
         found.once_per = None if self.each is None else self.once_per
         if (plan := self.plan) is not None:
-            found.times, found.every_ms, found.cron = str(plan), plan.every_ms, plan.cron
-            found.zone, found.jitter_ms = str(plan.zone), plan.jitter_ms
+            found.times = str(plan)
+            found.every_ms = plan.every_ms
+            found.cron = plan.cron
+            found.zone = str(plan.zone)
+            found.jitter_ms = plan.jitter_ms
         return found
 
     @property

@@ -150,7 +150,8 @@ class Submitter:
     """Validates and submits the runs of one job. Safe to use from any thread or task."""
 
     def __init__(self, job: Definition) -> None:
-        self._job, self._storage = job, job.storage
+        self._job = job
+        self._storage = job.storage
         # A loop's function takes an item, and reads the submitted arguments from ``run.args``.
         self._signature = signature_of(job.function) if job.each is None else None
         # The backends on which the job has been registered. A coordinator gets a new backend when it is reopened or
@@ -238,7 +239,8 @@ class Submitter:
     def _new_run(self, id: RunId, args: Sequence[object], start: float | None) -> StoredRun:
         job = self._job
         run = new_run(self._storage, job.name, id, args, start)
-        run.version, run.origin.loop = job.version, job.each is not None
+        run.version = job.version
+        run.origin.loop = job.each is not None
         check_arguments(job.name, self._signature, args, _POSITIONAL)
         return run
 
@@ -247,7 +249,8 @@ class Submitter:
             raise not_submittable(self._job.name)
 
     async def _register(self) -> None:
-        job, storage = self._job, self._storage
+        job = self._job
+        storage = self._storage
         if storage.backend in self._registered_on:
             return
         with contextlib.suppress(NewerFormat):

@@ -55,8 +55,10 @@ async def next_sweep_at(job: Definition, storage: JobStorage) -> float:
 
 async def sweep_if_due(job: Definition, storage: JobStorage) -> None:
     """Sweep the job unless any process has done so recently. The time of the last sweep is stored in the backend."""
-    early, job.attempts_since_sweep = needs_early_sweep(job), 0
-    last, now = await storage.read(Swept, job.name) or Swept(0.0), storage.earliest()
+    early = needs_early_sweep(job)
+    job.attempts_since_sweep = 0
+    last = await storage.read(Swept, job.name) or Swept(0.0)
+    now = storage.earliest()
     if abs(now - last.at) >= (SWEEP_MIN_S if early else 0.99 * interval(job)):
         await sweep(job, storage, replace(last, at=now))
 
@@ -67,7 +69,8 @@ async def sweep(job: Definition, storage: JobStorage, swept: Swept) -> bool:
     A record must be expired by both the local and the server's time.
     """
     now = storage.earliest()
-    before, items_before = now - job.retention, _items_before(job, await _scans(job, storage), now)
+    before = now - job.retention
+    items_before = _items_before(job, await _scans(job, storage), now)
     if written := await storage.write(job.name, replace(swept, expired_before=max(swept.expired_before, items_before))):
         await _Sweep(job, storage, before, items_before).run()
     return written
@@ -111,14 +114,17 @@ def retained_since(job: Definition, met: float) -> float:
 
 class _Sweep:
     def __init__(self, job: Definition, storage: JobStorage, before: float, items_before: float) -> None:
-        self._job, self._storage = job, storage
-        self._before, self._items_before = before, items_before
+        self._job = job
+        self._storage = storage
+        self._before = before
+        self._items_before = items_before
         self._loops: dict[tuple[str, str], StoredRun | None] = {}
         self._examples: set[str] = set()
         self._needed: set[str] = set()
 
     async def run(self) -> None:
-        job, storage = self._job, self._storage
+        job = self._job
+        storage = self._storage
         await self._drop_cancel_requests()
         if job.each is not None:
             # ``rescue`` takes a new item without a loop for a stale one, so the loops of claimed items must stay.
@@ -148,7 +154,8 @@ class _Sweep:
 
     async def _drop_cancel_requests(self) -> None:
         """Remove the requests that an interrupted ``cancel`` has left, before they can hit a new run with that id."""
-        storage, name = self._storage, self._job.name
+        storage = self._storage
+        name = self._job.name
         for key in (await storage.read(Control, name) or Control()).cancelling:
             if (run := await storage.peek(key)) is None or run.finished:
                 await storage.request_cancel(name, key, wanted=False)
@@ -200,7 +207,8 @@ class _Sweep:
 
     async def _expire_scheduled(self) -> None:
         """Delete all but the latest scheduled runs, and mark the loops among those whose retention has passed."""
-        storage, name = self._storage, self._job.name
+        storage = self._storage
+        name = self._job.name
         # Read the schedule's position first, so that only runs scheduled up to that position are deleted.
         if (cursor := await storage.read(Cursor, name)) is None:
             return
@@ -239,7 +247,8 @@ class _Sweep:
         """Delete the items whose loop is gone. The first item of any other loop is enough to skip all of them."""
         # Only scheduled runs are deleted before their retention has passed.
         before = self._before if self._job.plan is None else math.inf
-        queue, limit = queues.kept(self._job.name, "item"), 1
+        queue = queues.kept(self._job.name, "item")
+        limit = 1
         after = (queue, 0, "")
         while not self._job.stopping.is_set() and (page := await self._storage.index_page(queue, after, limit)):
             if page[0].time / 1e6 >= before:
@@ -247,9 +256,11 @@ class _Sweep:
             old = await self._without_loop(page)
             await self._storage.for_each(old, self._delete)
             if len(old) < len(page):
-                after, limit = (queue, page[len(old)].time + 1, ""), 1
+                after = (queue, page[len(old)].time + 1, "")
+                limit = 1
             else:
-                after, limit = page[-1][:3], min(2 * limit, TAKE_MAX)
+                after = page[-1][:3]
+                limit = min(2 * limit, TAKE_MAX)
 
     async def _without_loop(self, page: list[Indexed]) -> list[Indexed]:
         """Return the items up to the first whose loop is still there."""

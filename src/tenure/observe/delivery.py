@@ -77,7 +77,8 @@ class DeliveryQueue(Generic[T]):
 
         The event is never set if the delivery thread has died.
         """
-        reached, feed = threading.Event(), self._feeds.peek()
+        reached = threading.Event()
+        feed = self._feeds.peek()
         if feed is None or feed.done.is_set():
             reached.set()
         else:

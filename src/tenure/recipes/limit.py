@@ -50,7 +50,8 @@ class _Electors(Generic[E]):
             lease_time=max(RENEWED_LEASE_S, period),
             auto_extend=per is None,
         )
-        self.limits_rate, self._coordinator = per is not None, coordinator
+        self.limits_rate = per is not None
+        self._coordinator = coordinator
         self._too_large_for_a_store = per is not None and at_most > STORE_RATE_MAX
         self._plain: E = kind(coordinator, options)
         # Cancelling a step because its slot was lost would leave the run in doubt.
@@ -118,9 +119,11 @@ class _Slots(Generic[B]):
             unclaimed = self._unclaimed + (not own)
             if unclaimed >= len(held):
                 slots += [slot for _, slot in held]
-                held, unclaimed = [], 0
+                held = []
+                unclaimed = 0
             ended += [slots]
-            self._held, self._unclaimed = held, unclaimed
+            self._held = held
+            self._unclaimed = unclaimed
 
 
 class Limit:

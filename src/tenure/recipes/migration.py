@@ -102,7 +102,8 @@ class _Gate(ABC):
 
     async def _record(self, key: str, lease: Any) -> None:
         """Record that the migration is done, retrying timeouts so that the next process does not repeat it."""
-        clock, value = self._coordinator.blocking.monotonic, record_value(lease.node_id)
+        clock = self._coordinator.blocking.monotonic
+        value = record_value(lease.node_id)
         until = clock() + lease.lease_time
         while True:
             sent = clock()
@@ -118,7 +119,8 @@ class _Gate(ABC):
         self, id: str, migrate: Callable[[], object], is_applied: Callable[[], object] | None, *, again: bool = False
     ) -> MigrationOutcome:
         """Run the migration unless it is done. With ``again``, an existing completion record is ignored."""
-        key, records = record_key(id), self._coordinator.records
+        key = record_key(id)
+        records = self._coordinator.records
         old_version = 0
 
         async def version() -> int:
@@ -130,7 +132,8 @@ class _Gate(ABC):
         async def action() -> MigrationOutcome:
             if await applied():
                 return AlreadyApplied(id)
-            lease, clock = assert_leader(), self._coordinator.blocking.monotonic
+            lease = assert_leader()
+            clock = self._coordinator.blocking.monotonic
             began = clock()
             await self._call(migrate)
             if is_applied is None:
@@ -147,10 +150,8 @@ class _Gate(ABC):
                 old_version = await version()
             if await applied():
                 return AlreadyApplied(id)
-            needs_durable_record, promises = (
-                is_applied is None and not self._allow_ephemeral,
-                self._coordinator.promises,
-            )
+            needs_durable_record = is_applied is None and not self._allow_ephemeral
+            promises = self._coordinator.promises
             if needs_durable_record and promises.records == "may_lose_writes":
                 raise UsageError(
                     f"{promises.store} may lose the completion record of {id!r} during a restart or a failover",

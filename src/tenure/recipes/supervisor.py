@@ -337,7 +337,8 @@ class Supervisor(_SupervisorBase[Callable[[str], object]]):
         check_sync(self._work)
         if self._thread is not None:
             raise UsageError("this supervisor has already been started", "create a new supervisor")
-        self._closed, self._started_in = threading.Event(), this_process()
+        self._closed = threading.Event()
+        self._started_in = this_process()
         self._thread = DaemonThread(f"tenure-{self._name}", call_user_code, self._run)
         self._thread.start()
 

@@ -390,7 +390,8 @@ class ProcessMonitor:
             if len(data) != _MESSAGE.size:
                 self._on_disconnect(peer)
                 return
-            peer.accepted, self._pause_s = True, _RETRY_S
+            peer.accepted = True
+            self._pause_s = _RETRY_S
             client_id, mark = _MESSAGE.unpack(data)
             if not mark:
                 peer.clients.pop(client_id, None)

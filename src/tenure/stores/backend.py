@@ -271,7 +271,8 @@ class StoreBackend(Backend):
         return self._subscribe(self.loop.subscribers, on_message)
 
     def _subscribe(self, subscribers: Subscribers, callback: Callable[[str], object]) -> Callable[[], object]:
-        loop, subscription = self.loop, object()
+        loop = self.loop
+        subscription = object()
         subscribers[subscription] = callback
         if loop.promises is None:
             # Send a request now, because the notification listener only starts after the store's first response has

@@ -86,7 +86,8 @@ class Connections(Generic[C]):
     def _drop(self, *lent: C, keep: int = 0) -> None:
         with self._lock:
             surplus = max(0, len(self._idle) - keep)
-            idle, self._idle = self._idle[:surplus], self._idle[surplus:]
+            idle = self._idle[:surplus]
+            self._idle = self._idle[surplus:]
         for connection in (*lent, *idle):
             with contextlib.suppress(Exception):
                 self._disconnect(connection)

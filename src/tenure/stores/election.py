@@ -56,7 +56,9 @@ class StoreRegistrations(LoopListener):
         def rule(task: Task[Candidacy]) -> Rule[Candidacy]:
             yield from candidates.register(self._holding.rules, name, candidate, ttl_s, "", False)
             kept = self.kept.setdefault(key, _Registration(candidate, ttl_s))
-            kept.candidate, kept.ttl_s, kept.users = candidate, ttl_s, kept.users + 1
+            kept.candidate = candidate
+            kept.ttl_s = ttl_s
+            kept.users = kept.users + 1
             self._arm(key, kept)
             return Candidacy(*key, functools.partial(self._drop_soon, key))
 
@@ -127,7 +129,9 @@ class StoreElection:
         self._claim: Task[Grants] | None = None
 
     def steps(self) -> Steps[Grants]:
-        kept, retries, last_rejected = self._key in self._registrations.kept, 0, None
+        kept = self._key in self._registrations.kept
+        retries = 0
+        last_rejected = None
         pause_s = 0.0
         while True:
             polled: _Poll = yield self._poll(pause_s)
@@ -158,7 +162,9 @@ class StoreElection:
 
     def _poll(self, pause_s: float) -> Task[_Poll]:
         """Sleep, and then read the state of the election."""
-        rules, key, after = self._holding.rules, NAMES + self._name, self._loop.clock() + pause_s
+        rules = self._holding.rules
+        key = NAMES + self._name
+        after = self._loop.clock() + pause_s
 
         def rule(task: Task[_Poll]) -> Rule[_Poll]:
             if self._loop.clock() < after:

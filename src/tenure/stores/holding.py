@@ -81,7 +81,8 @@ def hold_of(lease: LeaseState, held: HeldLeases) -> Hold:
 
 
 def _make_urgent(task: Task[Any], lease: StoreLease) -> None:
-    task.urgent, task.stuck_after_s = True, min(task.stuck_after_s, lease.granted_ms / 1000 * RENEWAL_WAIT_FRACTION)
+    task.urgent = True
+    task.stuck_after_s = min(task.stuck_after_s, lease.granted_ms / 1000 * RENEWAL_WAIT_FRACTION)
 
 
 def _provisional(spec: AcquireSpec) -> AcquireSpec:
@@ -149,7 +150,8 @@ class Holding:
         about = "acquire " + ", ".join(repr(name.decode()) for name in spec.names)
         task = Task(self.loop, about, rule, timeout_s, waits=True)
         task.until += spec.wait_ms / 1000
-        task.ended, task.undo = functools.partial(self._acquired, requests), self._release_undelivered
+        task.ended = functools.partial(self._acquired, requests)
+        task.undo = self._release_undelivered
         return task
 
     def _acquire(
@@ -164,7 +166,8 @@ class Holding:
         to wait, the names in ``holds`` are switched to short provisional leases. The requested options are restored at
         the end, which also verifies that no lease was revoked in the meantime.
         """
-        ordered, spec = sorted(requests, key=lambda request: request.name), requests[0].spec
+        ordered = sorted(requests, key=lambda request: request.name)
+        spec = requests[0].spec
         # If ``holds`` is not empty at this point, the operation was restarted after an error.
         yield from self._renew_provisional(holds, spec)
         while True:
@@ -200,7 +203,8 @@ class Holding:
 
         Return the time of the next renewal. If a lease has been lost, its deadline is set to 0.
         """
-        due, spec = float("inf"), _provisional(spec)
+        due = float("inf")
+        spec = _provisional(spec)
         for hold in holds:
             if not hold.provisional or self.loop.clock() >= self._renewal_due(hold, spec):
                 if (yield from self.rules.change_options(hold, spec, self.client)):
@@ -232,7 +236,10 @@ class Holding:
 
         Return None if the wait times out, or if a lease in ``holds`` is lost.
         """
-        loop, poll_s, turn, about = self.loop, POLL_MIN_S, "", f"acquire {request.name!r}"
+        loop = self.loop
+        poll_s = POLL_MIN_S
+        turn = ""
+        about = f"acquire {request.name!r}"
         task.listen(NAMES + request.name, request.id)
         while True:
             waits = loop.clock() < wait_until
@@ -260,7 +267,8 @@ class Holding:
             ):
                 # The lease is free, so keep trying. Otherwise the client would skip its work merely because of a dead
                 # waiter, or a transaction that is about to finish.
-                turn, pause_s = result.turn, min(poll_s, (task.until - loop.clock()) / 2)
+                turn = result.turn
+                pause_s = min(poll_s, (task.until - loop.clock()) / 2)
                 if pause_s < POLL_MIN_S:
                     raise refused(f"{about}: the lease is free, but {_REFUSAL_REASONS[result.why]}", "try again")
             else:
@@ -270,7 +278,8 @@ class Holding:
 
     def wait_for_grace(self, task: Task[Any], about: str, grace_s: float) -> Rule[None]:
         """Sleep through part of the grace period. Raise ``Unavailable`` if an explicit timeout is about to expire."""
-        loop, epoch = self.loop, self.rules.grace.root.epoch
+        loop = self.loop
+        epoch = self.rules.grace.root.epoch
         hint = "the store may have lost leases that are still in use, so tenure waits before granting new ones"
         if self.rules.grace.root.cause is None:
             hint = (
@@ -287,7 +296,8 @@ class Holding:
         yield Sleep(min(grace_s, POLL_MAX_S))
 
     def _lease(self, spec: AcquireSpec, hold: Hold) -> StoreLease:
-        entry, hold.granted_at = hold.entry, self.loop.clock()
+        entry = hold.entry
+        hold.granted_at = self.loop.clock()
         lease = StoreLease(
             self.held,
             hold.name.encode(),
@@ -298,7 +308,9 @@ class Holding:
             spec.lease_ms,
             spec.auto_extend,
         )
-        lease.hold, lease.min_s, lease.free_early = hold, spec.min_ms / 1000, spec.free_early
+        lease.hold = hold
+        lease.min_s = spec.min_ms / 1000
+        lease.free_early = spec.free_early
         lease.granted_ms = self._granted_ms(spec, hold)
         lease.renew = functools.partial(self._renew_soon, lease)
         lease.renew_every_s = self.rules.renew_every_s(spec, hold.epoch)
@@ -385,7 +397,8 @@ class Holding:
             # Use a short timeout, so that there is time to retry on a new connection if this one is dead.
             task.timeout_s = min(self.timeout_s, max(RENEWAL_TIMEOUT_MIN_S, lease.granted_ms / 1000 * RENEW_AT))
             task.retry_max_s = min(task.retry_max_s, lease.granted_ms / 1000 / 20)
-            task.wanted, task.ended = lambda: lease.key in self.held.leases, ended
+            task.wanted = lambda: lease.key in self.held.leases
+            task.ended = ended
             task.background = True
             _make_urgent(task, lease)
 

@@ -33,7 +33,9 @@ def first_due(want: Want, heads: Iterable[IndexEntry]) -> tuple[list[IndexEntry]
 
     ``heads`` must contain the first ``want.limit + 1`` entries of each queue that ``want`` could take, due or not.
     """
-    latest, chosen, next_in_s = dict(want.queues), list[IndexEntry](), math.inf
+    latest = dict(want.queues)
+    chosen = list[IndexEntry]()
+    next_in_s = math.inf
     for entry in sorted(heads, key=lambda each: (each.time, each.key)):
         if entry.time <= latest[entry.queue] and len(chosen) < want.limit:
             chosen.append(entry)

@@ -90,7 +90,8 @@ class Target:
         """
         credentials, at, _ = self.url.partition("//")[2].partition("/")[0].rpartition("@")
         parameters = sorted(each for each in parse_qsl(self.url.partition("?")[2]) if each[0] in _LOCATION)
-        user, address = credentials.partition(":")[0], self.shown.partition(":")[2]
+        user = credentials.partition(":")[0]
+        address = self.shown.partition(":")[2]
         return f"{self.provider.__name__} {user}{at}{address} {parameters} {self.namespace}"
 
     def redact(self, text: str) -> str:
@@ -162,7 +163,8 @@ def find(url: str, namespace: str | None = None) -> Target:
     rest = scheme + base[len(scheme) :] + ("?" + "&".join(adapter_params) if adapter_params else "")
     # An "@" in the query string suggests a password that is not percent-encoded, so only the scheme is safe to show.
     shown = f"{scheme}:" if "@" in query else f"{scheme}://{base.rpartition('@')[2]}" if "@" in base else base
-    grace_s, limit = _grace_s(tenure_params.get("grace")), _max_connections(tenure_params.get("max_connections"))
+    grace_s = _grace_s(tenure_params.get("grace"))
+    limit = _max_connections(tenure_params.get("max_connections"))
     return Target(
         rest, mask_urls(shown), _provider(scheme), namespace, grace_s, tenure_params.get("clocks") != "none", limit
     )

@@ -50,7 +50,8 @@ class Monitor:
         if self._holding.rules.documents.epoch and not self._recording and not self._loop.closing:
             self._recording = True
             task = self._holding.spawn("record the epoch", self._record_epoch, float("inf"))
-            task.background, task.ended = True, ended
+            task.background = True
+            task.ended = ended
 
     def _record_epoch(self, task: Task[Any]) -> Rule[None]:
         """Record a new epoch, which follows a crash or failover, in the root document.

@@ -227,7 +227,8 @@ class StoreLoop(CallLoop):
         if outage is None:
             if self._failures > 1:
                 logger.info("store.reachable store=%s", self.target.shown)
-            self._error, self._failures = "", 0
+            self._error = ""
+            self._failures = 0
             return
         if not self._error or outage.detail != TIMED_OUT:
             self._error = outage.detail
@@ -283,7 +284,8 @@ class StoreLoop(CallLoop):
         return left_s
 
     def _answers(self, batch: list[PendingRequest]) -> list[Any]:
-        until, requests = max([pending.until for pending in batch]), [pending.request for pending in batch]
+        until = max([pending.until for pending in batch])
+        requests = [pending.request for pending in batch]
         answers: list[Any]
         try:
             if self.promises is None:

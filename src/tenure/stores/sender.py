@@ -180,7 +180,8 @@ class Sender:
         self._pump()
 
     def _start(self, queue: deque[PendingRequest], idle: bool) -> None:
-        batch, now = self._take(queue), self._loop.clock()
+        batch = self._take(queue)
+        now = self._loop.clock()
         if self._in_flight:
             if self._parallel_at is None:
                 self._loop.call_later(TRIM_AFTER_S, self._trim_if_quiet)
@@ -191,7 +192,8 @@ class Sender:
         # background task, such as a renewal, already leaves room for retries.
         may_be_dropped = idle and self._slow_until <= now
         for pending in batch:
-            pending.sent, pending.sent_at = True, now
+            pending.sent = True
+            pending.sent_at = now
             if may_be_dropped and not pending.owner.background:
                 pending.until = min(pending.until, max(now + SLOW_CALL_S, (now + pending.until) / 2))
         self._dispatch(batch)

@@ -371,7 +371,8 @@ class _IndexScanner:
 
     def __init__(self) -> None:
         self.page_ends: deque[tuple[str, int, str]] = deque(maxlen=LISTINGS_KEPT)
-        self._index, self._lock = ScannedIndex(), threading.Lock()
+        self._index = ScannedIndex()
+        self._lock = threading.Lock()
         self._complete: dict[str, Seen] | None = None
         self._partial: dict[str, Seen] = {}
         self._cursor: object | None = None
@@ -387,10 +388,13 @@ class _IndexScanner:
             raise Unavailable("timed out waiting for another scan of the job records")
         try:
             if began - self._used_at > SCAN_KEPT_S:
-                self._complete, self._partial, self._cursor = None, {}, None
+                self._complete = None
+                self._partial = {}
+                self._cursor = None
             if after is not None and after in self.page_ends and self._complete is not None:
                 self.page_ends.remove(after)
-                self._used_at, current = began, None
+                self._used_at = began
+                current = None
             else:
                 current = self._scan(store, began, timeout)
             if self._complete is None:

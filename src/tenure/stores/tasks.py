@@ -224,7 +224,8 @@ class Task(Awaited, Generic[T]):
             if self._woken:
                 self._woken = False
                 return False
-            self._request, self._timer = request, loop.call_later(request.seconds, self._resume, None)
+            self._request = request
+            self._timer = loop.call_later(request.seconds, self._resume, None)
             return True
         now = loop.clock()
         left_s = min(self.timeout_s, self.until - now)
@@ -237,14 +238,16 @@ class Task(Awaited, Generic[T]):
                 return False
             if request.queued_edit is not None:
                 request.queued_edit.on_done = lambda: loop.post(self._check_queued_edit, request.queued_edit)
-            self._request, self._timer = request, loop.call_later(min(left_s, self.stuck_after_s), self._check_turn)
+            self._request = request
+            self._timer = loop.call_later(min(left_s, self.stuck_after_s), self._check_turn)
             return True
         if isinstance(request, Admit):
             if all(queue.key != request.key for queue in self._admissions):
                 self._admissions += (self._enter(request.key, request.limit, now),)
             if loop.wait_queues[request.key].admits(self):
                 return False
-        self._request, self._timer = request, loop.call_later(left_s + TIMEOUT_SLACK_S, self._failed, None)
+        self._request = request
+        self._timer = loop.call_later(left_s + TIMEOUT_SLACK_S, self._failed, None)
         if not isinstance(request, Admit):
             requests: Sequence[StoreRequest] = request.requests if isinstance(request, Together) else (request,)
             self._pending = [PendingRequest(self, each, now + left_s) for each in requests]
@@ -269,7 +272,8 @@ class Task(Awaited, Generic[T]):
         else:
             pause_s = self._retry_s * loop.random.uniform(0.5, 1.0)
             self._retry_s = min(self.retry_max_s, self._retry_s * 2)
-            self._request, self._timer = Sleep(pause_s), loop.call_later(pause_s, self._resume, None)
+            self._request = Sleep(pause_s)
+            self._timer = loop.call_later(pause_s, self._resume, None)
 
     def _time_out(self, cause: CoordinationError | None) -> None:
         if self.timeout_result is not None:
@@ -278,7 +282,9 @@ class Task(Awaited, Generic[T]):
         loop = self._loop
         recently = max(self._began, loop.clock() - min(RECENT_RESPONSE_S, self.timeout_s / 2))
         if cause is not None and cause.answered:
-            answered, reason, hint = True, cause.detail, cause.hint or "try again"
+            answered = True
+            reason = cause.detail
+            hint = cause.hint or "try again"
         elif answered := loop.serving_since(recently):
             reason = "the store is busy, or too many clients are writing to this key"
             hint = "try again, or increase the timeout"
@@ -361,7 +367,8 @@ class Task(Awaited, Generic[T]):
 
     def _check_turn(self) -> None:
         """Overtake the task ahead if it is stuck, so that one hanging request does not block the key."""
-        queue, now = self._turn, self._loop.clock()
+        queue = self._turn
+        now = self._loop.clock()
         assert queue is not None
         if self._check_queued_edit(self._queued_edit()):
             return

@@ -95,7 +95,8 @@ class Views:
 
     def _infos(self, name: str, body: NameBody) -> list[LeaseInfo]:
         documents = self._documents
-        now, waiting = documents.time_in(body), tuple(each.node for each in body.waiters[:WAITING_LISTED])
+        now = documents.time_in(body)
+        waiting = tuple(each.node for each in body.waiters[:WAITING_LISTED])
         return [
             LeaseInfo(
                 name, each.slot, each.token, each.node,
@@ -159,7 +160,9 @@ class Views:
         now = self._documents.time_in(body)
         periods: dict[int, LeasePeriod] = {}
         for event in events(body):
-            token, kind, at = event.token, event.kind, event.at
+            token = event.token
+            kind = event.kind
+            at = event.at
             period = periods.get(token) or LeasePeriod(
                 name, event.slot, token, event.node, None, None, None, None, True, ""
             )
@@ -186,7 +189,9 @@ class Views:
     def _position(self, bodies: dict[str, NameBody], minimum: int) -> WatchPosition:
         names = {name: body.newest_event for name, body in bodies.items() if body.events}
         position = WatchPosition(max([minimum, *names.values()]))
-        position.names, position.epoch, position.taken_at = names, self._documents.epoch, self._documents.clock()
+        position.names = names
+        position.epoch = self._documents.epoch
+        position.taken_at = self._documents.clock()
         return position
 
     def newest(self, task: Task[Any]) -> Rule[int]:
@@ -254,7 +259,8 @@ class StoreRecordFeed:
         return self._poll(dict(self._known), self._pause_s)
 
     def store(self, page: list[tuple[str, Record | None]]) -> None:
-        self._page, self._pause_s = deque(page), self._every_s
+        self._page = deque(page)
+        self._pause_s = self._every_s
 
     def take(self) -> tuple[str, Record | None] | None:
         if not self._page:

@@ -29,7 +29,9 @@ REPORT_S: Final = 60.0
 
 def release_dead_leases(rules: LeaseRules, client: str) -> Rule[None]:
     """Release all leases of a dead client. This scans every name, because leases are not indexed by client."""
-    cursor, leases, wanted = None, 0, client.encode()
+    cursor = None
+    leases = 0
+    wanted = client.encode()
     while True:
         page, cursor = yield from rules.documents.scan(NAMES, cursor)
         for key, seen in page.items():
@@ -54,7 +56,8 @@ class StoreWitness(LoopListener):
         self._id = loop.entropy(16)
         self._threads = ThreadPool("tenure-witness", 1, user_code=False)
         self._process_monitor: ProcessMonitor | None = None
-        holding.client, holding.on_first_use = self._id.hex(), self._register
+        holding.client = self._id.hex()
+        holding.on_first_use = self._register
         loop.post(self._start_monitoring)
 
     def call_later(self, delay_s: float, fn: Callable[..., object], *args: object) -> object:

@@ -157,7 +157,8 @@ class FakeCoordinator(Coordinator):
     async def _lose(self, name: bytes, slot: int | None) -> int:
         # Abandon these specific leases rather than the name, because a waiting client may acquire the name in the
         # meantime.
-        dispatcher, held = self._raft.dispatcher, self._raft.held
+        dispatcher = self._raft.dispatcher
+        held = self._raft.held
         taken = [lease for lease in held.leases.values() if lease.name == name and slot in (None, lease.slot)]
         for lease in taken:
             session = lease.session

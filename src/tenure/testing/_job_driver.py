@@ -53,7 +53,10 @@ class Crash:
     ) -> None:
         if when is not None and when not in CRASH_POINTS:
             raise UsageError(f"when={when!r} is not valid", 'pass "before", "after" or "end"')
-        self._when, self._step, self._skip, self._left = when, step, skip, skip
+        self._when = when
+        self._step = step
+        self._skip = skip
+        self._left = skip
         self._is_required = True
         self._passed: dict[str, None] = {}
         self.happened: str | None = None
@@ -148,7 +151,8 @@ class JobDriver:
                     )
                 self._loop = stack.enter_context(contextlib.closing(asyncio.new_event_loop()))
             self._jobs = [self._copy(job, crash, flag(raise_errors, "raise_errors")) for job in given]
-            self._client, self._workers = Client(self._jobs[0]), [InlineWorker(job) for job in self._jobs]
+            self._client = Client(self._jobs[0])
+            self._workers = [InlineWorker(job) for job in self._jobs]
             for job, worker in zip(self._jobs, self._workers, strict=True):
                 stack.callback(worker.stop)
                 self._do(job, worker.start())
@@ -157,7 +161,9 @@ class JobDriver:
     def _copy(self, job: Job | AsyncJob, crash: Crash | None, raise_errors: bool) -> Definition:
         copy = definition_of(job).copy(self.coordinator if isinstance(job, Job) else self.coordinator.aio)
         # Items run one at a time and without waiting, so that a test is quick and repeatable.
-        copy.item_concurrency, copy.item_rate, copy.slow_down_s = 1, None, 0.0
+        copy.item_concurrency = 1
+        copy.item_rate = None
+        copy.slow_down_s = 0.0
         if crash is not None:
             copy.probe = crash._reach
         if raise_errors:

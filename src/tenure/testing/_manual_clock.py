@@ -126,9 +126,11 @@ class ManualEnv(RealEnv):
         self._thread = 0
         self.io: IoThread[RealEnv] | None = None
         self._ahead_s = 0.0
-        self.call_soon, self.call_from_thread = self._counted_soon, self._counted_from_thread
+        self.call_soon = self._counted_soon
+        self.call_from_thread = self._counted_from_thread
         self.clock = self._time
-        started, wall_s = clock.now(), self.wall()
+        started = clock.now()
+        wall_s = self.wall()
         self.wall = lambda: wall_s + self.clock() - started
         clock.add(self)
 

@@ -64,7 +64,8 @@ def _many(store: Store, requests: Sequence[Read | Swap]) -> list[Any]:
 
 def _place(store: Store, name: str, position: Position | None) -> Seen:
     """Write a job record over whatever is there."""
-    key, written = _JOBS + name, os.urandom(8).hex()
+    key = _JOBS + name
+    written = os.urandom(8).hex()
     body = RecordBody(value="", position=StoredPosition(*position[:3]) if position else None)
     new = Document(written, encode(body, written), position=position)
     swapped, seen = store.swap(key, store.read(key, TIMEOUT_S).version, new, TIMEOUT_S)
@@ -118,7 +119,9 @@ class StoreContract:
         with self.opened(store_url) as store:
             _put(store, "n/present")
             for key in ("n/absent", "n/present"):
-                before, now, after = time.time(), store.read(key, TIMEOUT_S).now, time.time()
+                before = time.time()
+                now = store.read(key, TIMEOUT_S).now
+                after = time.time()
                 assert now is not None
                 assert before - store.clock_step - 0.25 <= now <= after + 0.25
 
@@ -293,7 +296,8 @@ class StoreContract:
         want = Want("", (("a", 1),), 0, 1)
         with self.opened(store_url) as store:
             for _ in range(2):
-                written, began = _place(store, "a", Position("a", 1)), time.monotonic()
+                written = _place(store, "a", Position("a", 1))
+                began = time.monotonic()
                 (seen,) = store.take([want], TIMEOUT_S)[0].documents.values()
                 assert (seen[:2], seen.epoch) == (written[:2], written.epoch)
                 assert store.read(_JOBS + "a", TIMEOUT_S)[:2] == written[:2]
@@ -325,7 +329,9 @@ class StoreContract:
         with self._batching(store_url) as store:
             old = {key: _put(store, key) for key in ("n/updated", "n/deleted", "n/stale", "n/taken", "n/read")}
             _put(store, "n/stale", old["n/stale"])
-            before, update, insert = _scan(store, ""), _document(), _document()
+            before = _scan(store, "")
+            update = _document()
+            insert = _document()
             updated, read, stale, inserted, absent, deleted, taken, missing = _many(
                 store,
                 [

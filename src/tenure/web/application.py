@@ -144,7 +144,8 @@ class _Application:
         ]
 
     def routes(self) -> list[Route]:
-        viewer, admin = self._require("viewer"), self._require("admin")
+        viewer = self._require("viewer")
+        admin = self._require("admin")
         return [
             Route("/metrics", viewer(self._metrics)),
             Route("/api/problems", viewer(self._problems)),
@@ -227,11 +228,13 @@ class _Application:
         return _json({"ready": ready}, 200 if ready else 503)
 
     async def _overview(self, request: Request) -> Response:
-        backend, promises = await self._snapshots.backend.get(), self._coordinator.promises
+        backend = await self._snapshots.backend.get()
+        promises = self._coordinator.promises
         where = {"store": promises.store, "can": plain(promises), "promises": promises.sentences(), **plain(backend)}
         # Keep the countdown running while the snapshot is cached.
         where["grants_in"] = max(0.0, backend.grants_in - self._snapshots.backend.age_s())
-        user, session = request.state.user, request.scope.get(HOST_SESSION)
+        user = request.state.user
+        session = request.scope.get(HOST_SESSION)
         who = {
             "role": "admin" if user.admin else "viewer",
             "user": user.name,
@@ -249,13 +252,15 @@ class _Application:
         return _json({**problem_list(problems, jobs or (), now), "totals": totals})
 
     async def _elections(self, request: Request) -> Response:
-        params, known = request.query_params, await _read(request, self._snapshots.elections)
+        params = request.query_params
+        known = await _read(request, self._snapshots.elections)
         page = _integer(request, "page", 1)
         found = elections.listing(known, params.get("search", ""), params.get("show", "all"), page)
         return _json({"age": self._snapshots.elections.age_s(), **found})
 
     async def _election(self, request: Request) -> Response:
-        name, known = request.query_params.get("name", ""), await _read(request, self._snapshots.elections)
+        name = request.query_params.get("name", "")
+        known = await _read(request, self._snapshots.elections)
         if (election := next((each for each in known if each.status.name == name), None)) is None:
             return _json({"error": f"There is no election named “{name}”."}, 404)
         return _json({"age": self._snapshots.elections.age_s(), **elections.details(election)})
@@ -286,7 +291,9 @@ class _Application:
         name = request.query_params.get("name", "")
         if (job := next((each for each in jobs if each.name == name), None)) is None:
             return _json({"error": f"No job is registered as “{name}”."}, 404)
-        storage, run, missing = self._snapshots.storage, None, None
+        storage = self._snapshots.storage
+        run = None
+        missing = None
         cache = self._snapshots.item_counts(name)
         counts = await cache.get() if job.status.loops and not _wants_last_read(request) else cache.last or {}
         if (id := request.query_params.get("run")) and not _wants_last_read(request):
@@ -304,12 +311,11 @@ class _Application:
 
     async def _runs(self, request: Request) -> Response:
         """Return a page of runs, with the parameters of ``Jobs.find``. ``remark`` is about ``prefix`` as an item."""
-        params, storage = (
-            {name: value for name, value in request.query_params.items() if value},
-            self._snapshots.storage,
-        )
+        params = {name: value for name, value in request.query_params.items() if value}
+        storage = self._snapshots.storage
         state: Any = params.get("state")
-        name, item = params.get("name"), search.typed_item(params.get("prefix", ""))
+        name = params.get("name")
+        item = search.typed_item(params.get("prefix", ""))
         query = search.RunQuery(item, state, params.get("loop"))
         found = await search.find(storage, name, query, search.PAGE_SIZE, params.get("after"))
         means_item = item and all(keys.is_item(run.key) for run in found.runs)
@@ -325,7 +331,8 @@ class _Application:
         return _json(await asyncio.to_thread(failure_groups, failures, params.get("search", ""), offset_s))
 
     async def _selection(self, request: Request) -> Response:
-        params, storage = request.query_params, self._snapshots.storage
+        params = request.query_params
+        storage = self._snapshots.storage
         state = params.get("state", "")
         stored = {"retrying": ["waiting"], "ready": ["ready", "scheduled"]}.get(state, [state])
         found = await open_runs(storage, name_slot(params.get("name", "")), only=stored)
@@ -470,7 +477,8 @@ def _is_cross_site(request: Request) -> bool:
     This is checked here because the host application's CORS settings might let other sites read responses and send
     custom headers.
     """
-    site, mode = request.headers.get("sec-fetch-site"), request.headers.get("sec-fetch-mode")
+    site = request.headers.get("sec-fetch-site")
+    mode = request.headers.get("sec-fetch-mode")
     return site in ("cross-site", "same-site") and mode != "navigate"
 
 

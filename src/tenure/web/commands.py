@@ -22,7 +22,9 @@ async def execute(coordinator: AsyncCoordinator, params: dict[str, Any]) -> dict
 
     A command for runs has either ``id`` for a single run, or ``runs`` with one object per run.
     """
-    jobs, command, name = coordinator.jobs, params["command"], params["name"]
+    jobs = coordinator.jobs
+    command = params["command"]
+    name = params["name"]
     if command in ("pause", "resume", "run_now"):
         await getattr(jobs, command)(name)
     elif command == "make_up":
@@ -50,7 +52,9 @@ async def execute(coordinator: AsyncCoordinator, params: dict[str, Any]) -> dict
 
 
 def _for_run(jobs: AsyncJobs, params: dict[str, Any]) -> Awaitable[None]:
-    command, name, id = params["command"], params["name"], _field(params, "id", str)
+    command = params["command"]
+    name = params["name"]
+    id = _field(params, "id", str)
     if command == "retry":
         return jobs.retry(name, id, version=params.get("version"))
     if command == "cancel":
@@ -58,7 +62,8 @@ def _for_run(jobs: AsyncJobs, params: dict[str, Any]) -> Awaitable[None]:
     if command == "supply":
         return jobs.resolve(name, id, done=True, step=_field(params, "step", str), result=params.get("result"))
     # Require the token, so that the resolution applies only to the call that the admin was looking at.
-    done, token = _field(params, "done", bool), _field(params, "token", int)
+    done = _field(params, "done", bool)
+    token = _field(params, "token", int)
     return jobs.resolve(
         name, id, done=done, token=token, result=params.get("result"), new_key=params.get("new_key", False)
     )

@@ -21,7 +21,8 @@ async def describe(coordinator: AsyncCoordinator) -> dict[str, Any]:
 async def answer(coordinator: AsyncCoordinator, params: dict[str, Any]) -> dict[str, Any]:
     """Record an answer to the incident with this ``id``. Raises UsageError if the request is invalid."""
     try:
-        id, text = int(params["id"]), params["restored_to"]
+        id = int(params["id"])
+        text = params["restored_to"]
         # Python 3.10 does not accept the suffix Z. Messages print times with the suffix UTC.
         restored_to = datetime.fromisoformat(text.replace(" UTC", "Z").replace("Z", "+00:00")) if text else None
     except ValueError:

@@ -103,7 +103,8 @@ def from_record(run: StoredRun, now: float) -> RunView:
 
 def with_values(run: StoredRun, now: float) -> RunView:
     """Like ``from_record``, with the arguments and results, which are too large for a list of runs."""
-    view, state = from_record(run, now), run_state(run)
+    view = from_record(run, now)
+    state = run_state(run)
     steps = [
         {**shown, "result": Confidential(step.result)} if step.has_result else shown
         for shown, step in zip(view.steps, state.steps, strict=True)

@@ -63,7 +63,8 @@ GAUGES: Final[dict[str, tuple[str, Callable[[JobView], Samples]]]] = {
 
 
 def _row(job: JobView) -> dict[str, Any]:
-    status, about = job.status, job.status.about
+    status = job.status
+    about = job.status.about
     return {
         "name": job.name,
         "kind": about.kind,
@@ -117,7 +118,8 @@ def problem_list(problems: Sequence[Problem], jobs: Sequence[JobView], now: floa
 
 def overview(jobs: Sequence[JobView], now: float, search: str, show: str) -> Any:
     """Return the jobs whose names contain every word of ``search``, and the most urgent problems across all jobs."""
-    terms, wanted = search.lower().split(), _FILTERS.get(show, _FILTERS["all"])
+    terms = search.lower().split()
+    wanted = _FILTERS.get(show, _FILTERS["all"])
     found = [job for job in jobs if wanted(job) and all(term in job.name.lower() for term in terms)]
     problems = sorted(
         ((job, finding) for job in jobs for finding in job.findings),

@@ -61,7 +61,8 @@ def _describe_external(text: str) -> str | None:
         if given.keys() <= {"minute", "hour", "day", "month", "day_of_week"} and not re.search(
             r"\d", given.get("day_of_week", "")
         ):
-            minute, hour = given.get("minute", "0"), given.get("hour", "*" if "minute" in given else "0")
+            minute = given.get("minute", "0")
+            hour = given.get("hour", "*" if "minute" in given else "0")
             day = given.get("day", "1" if given.keys() == {"month"} else "*")
             return _external_cron([minute, hour, day, given.get("month", "*"), given.get("day_of_week", "*")])
     return None

@@ -42,7 +42,9 @@ class DemoEnvironment:
     def __init__(self, customers: int, withheld: int, url: str | None, web: bool) -> None:
         self._url = url and _in_new_namespace(url)
         self.store = lookup.find(self._url) if self._url else None
-        self.customers, self._withheld, self._web = customers, withheld, web
+        self.customers = customers
+        self._withheld = withheld
+        self._web = web
         *ports, self.page_port = free_ports(WORKERS + 1)
         labels = [f"worker-{rank}" for rank in range(1, WORKERS + 1)]
         self._addresses = {label: f"127.0.0.1:{port}" for label, port in zip(labels, ports, strict=True)}
@@ -83,7 +85,8 @@ class DemoEnvironment:
         if self._url:
             # Pass the URL in the environment, because it may contain a password and other users can see process
             # arguments. Keep the working directory, because the URL may contain relative paths.
-            child.environ["TENURE_CONNECT"], child.directory = self._url, Path.cwd()
+            child.environ["TENURE_CONNECT"] = self._url
+            child.directory = Path.cwd()
         self._undo.callback(child.kill)
         return child
 

@@ -140,7 +140,8 @@ class DemoStory:
 
         Raises CoordinationError if a worker exits unexpectedly, or if there is no progress for a minute.
         """
-        environment, say = self._environment, self._report.say
+        environment = self._environment
+        say = self._report.say
         if store := environment.store:
             say(f"Starting four workers on {store.shown}, in namespace {store.namespace}.", strong=True)
         else:
@@ -170,7 +171,8 @@ class DemoStory:
         self._report.note(f"To make changes, log in as admin with the password {self._environment.password}")
 
     def _kill_worker(self) -> None:
-        environment, report = self._environment, self._report
+        environment = self._environment
+        report = self._report
         call = self._until(lambda: environment.service.withheld_call, "the job stopped making progress")
         environment.workers.pop(call.worker).kill()
         killed_at = boot_clock()

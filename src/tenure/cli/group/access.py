@@ -35,7 +35,8 @@ def direct_access(args: argparse.Namespace) -> Iterator[tuple[IoThread[RealEnv],
     from tenure.cluster.platform.env import RealEnv
     from tenure.runtime.io_thread import IoThread
 
-    connector, io = _connector(args), IoThread("tenure-operator", RealEnv)
+    connector = _connector(args)
+    io = IoThread("tenure-operator", RealEnv)
     try:
         addresses = connector.endpoints
         if connector.discovery is not None:
@@ -70,7 +71,8 @@ def open_at(args: argparse.Namespace, census: Census, *, admin: bool = False) ->
 
     members = [address for address in census.given if address in census.nodes and census.nodes[address].member]
     connector = _connector(args)
-    connector.endpoints, connector.discovery = list(dict.fromkeys([census.source, *members])), None
+    connector.endpoints = list(dict.fromkeys([census.source, *members]))
+    connector.discovery = None
     return Coordinator(open_client(connector, timeout=args.timeout, role="admin" if admin else "client"))
 
 

@@ -108,7 +108,8 @@ async def _recover(
     if status.voters:
         say("next", f"keep at least {status.voters} replicas running; they join the new group by themselves")
         return result
-    members, not_added = [status.node_id], []
+    members = [status.node_id]
+    not_added = []
     for address, report in survivors.reports.items():
         if address != leader and (report.has_data or report.address in survivors.members):
             try:

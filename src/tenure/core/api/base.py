@@ -108,7 +108,8 @@ class Backends:
         The test helper ``JobDriver`` uses this to run an application's jobs on its own coordinator.
         """
         own = self.get, self.clock
-        self.get, self.clock = other.get, other.clock
+        self.get = other.get
+        self.clock = other.clock
         try:
             yield
         finally:

@@ -185,7 +185,8 @@ class BaseCoordinator(CandidateApi):
 
         Raises the same errors as ``state``. Invalid arguments raise immediately, not on the first iteration.
         """
-        checked, (backend, timeout_s) = arguments.prefix(prefix), self._open("leases", timeout)
+        checked = arguments.prefix(prefix)
+        (backend, timeout_s) = self._open("leases", timeout)
         return self._list(lambda cursor: backend.leases(checked, cursor, timeout_s))
 
     def lease_history(self, name: str, *, timeout: arguments.Seconds | None = None) -> list[LeasePeriod]:

@@ -158,7 +158,8 @@ class Records(BlockingApi):
         throughout the iteration is listed exactly once. The listing reflects every write that was acknowledged before
         this call, and possibly later ones. Raises the same errors as ``get``.
         """
-        checked, (backend, timeout_s) = arguments.prefix(prefix), self._open("list", timeout)
+        checked = arguments.prefix(prefix)
+        (backend, timeout_s) = self._open("list", timeout)
         return self._list(lambda cursor: backend.records(checked, cursor, timeout_s), partial(_is_shown, checked))
 
     def watch(self, prefix: str = "") -> RecordWatch:

@@ -230,7 +230,8 @@ class LeaseFeed:
 
     def store(self, page: EventPage) -> None:
         # Assign both in one statement, so that Ctrl-C cannot leave the page and the position inconsistent.
-        self._page, self._position = deque(page[0]), page[1]
+        self._page = deque(page[0])
+        self._position = page[1]
         if not self._page:
             self.sequence = self._position
 

@@ -132,7 +132,8 @@ class AsyncLeaderLatch(AsyncState):
         'nothing more to poll'
         """
         check_async(work)
-        on_elected, on_lost = self._on_elected, self._on_lost
+        on_elected = self._on_elected
+        on_lost = self._on_lost
         working: asyncio.Task[T] | None = None
         ended: asyncio.Task[T] | None = None
 
@@ -172,7 +173,8 @@ class AsyncLeaderLatch(AsyncState):
         # Replace the callbacks only after ``start`` succeeds. This is safe because the latch's task cannot run before
         # the next suspension.
         await self.start(name)
-        self._on_elected, self._on_lost = begin, end
+        self._on_elected = begin
+        self._on_lost = end
         try:
             await self.ended()
         finally:

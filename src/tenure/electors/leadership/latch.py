@@ -142,13 +142,15 @@ class LeaderLatch(BlockingState):
             on_lost=lambda lease: self._call(self._on_lost, lease),
         )
         # These were already validated by this latch's constructor.
-        inner._listeners, inner._preference = self._listeners, self._preference
+        inner._listeners = self._listeners
+        inner._preference = self._preference
         inner._observer = self._observer
         if self.tenant is not None:
             inner = inner.for_tenant(self.tenant)
         runner = background()
         try:
-            self._started_in, self._inner = this_process(), inner
+            self._started_in = this_process()
+            self._inner = inner
             # Check again, because a concurrent ``close`` may have run before ``_inner`` was set.
             check_not_started(self._closed)
             runner.closers[self] = inner.close

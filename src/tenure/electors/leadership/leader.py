@@ -38,7 +38,10 @@ class Leader:
     def __init__(
         self, name: str, work: Callable[[], Awaitable[object]], options: ElectionOptions, preference: Preference
     ) -> None:
-        self._name, self._work, self._options, self._preference = name, work, options, preference
+        self._name = name
+        self._work = work
+        self._options = options
+        self._preference = preference
         self._latch: AsyncLeaderLatch | None = None
 
     @property
@@ -61,14 +64,16 @@ class Leader:
             self._latch._step_down(token, aside_s)
 
     async def _lead(self, coordinator: AsyncBaseCoordinator, participation: Participation) -> None:
-        pause_s, clock = PAUSE_S, asyncio.get_running_loop().time
+        pause_s = PAUSE_S
+        clock = asyncio.get_running_loop().time
         while True:
             began = clock()
             # Keep the campaign, which remembers a request to stand aside.
             campaign = None if self._latch is None else self._latch._campaign
             self._latch = AsyncLeaderLatch(coordinator, self._options)
             self._latch._campaign = campaign
-            self._latch._preference, self._latch._observer = self._preference, participation
+            self._latch._preference = self._preference
+            self._latch._observer = participation
             running = asyncio.create_task(self._latch.run(self._name, self._run_and_keep_leading))
             cancellation = await until_done(running)
             if cancellation is not None:
@@ -130,7 +135,8 @@ def _in_thread(name: str, function: Callable[[threading.Event], object]) -> Call
             errors.append(error)
 
     async def work() -> None:
-        lease, stop = context.assert_leader(name), threading.Event()
+        lease = context.assert_leader(name)
+        stop = threading.Event()
         assert isinstance(lease, AsyncLease)
         errors: list[BaseException] = []
         call_context = contextvars.copy_context().run(context.under_blocking_lease, lease)

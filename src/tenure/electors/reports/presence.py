@@ -92,7 +92,9 @@ class _Driver:
                 break
             # A closing coordinator stops as soon as no call is in flight, so the last write must not pause.
             if call is not None:
-                self._call, call.waiter, call.background = call, self, not self._loop.closing
+                self._call = call
+                call.waiter = self
+                call.background = not self._loop.closing
                 call.begin()
                 return
             if not self._loop.closing:
@@ -257,7 +259,8 @@ class Presence:
             self.loop.wake_soon(self._begin_write)
 
     def _begin_write(self) -> None:
-        self._timer, self._due = None, float("inf")
+        self._timer = None
+        self._due = float("inf")
         if (backend := self._backend()) is not None and not self.loop.closing:
             self._writer.start(self._publish(backend))
 
@@ -270,7 +273,8 @@ class Presence:
         except CoordinationError as error:
             log.debug("election.publish_failed error=%s", error)
             self._failing = self._changed = True
-            self._granting, self._next_write = 0.0, loop.clock() + RETRY_S
+            self._granting = 0.0
+            self._next_write = loop.clock() + RETRY_S
         loop.wake_soon(self._plan_next)
 
     def _plan_next(self) -> None:
@@ -290,7 +294,8 @@ class Presence:
             more = yield from self._tidy(backend)
             self._next_tidy = clock() + (reports.HEARTBEAT_S if more else TIDY_EVERY_S)
         if self._epoch != backend.epoch_changes() or clock() - self._written_at > reports.SILENT_S:
-            self._epoch, self._granting = backend.epoch_changes(), 0.0
+            self._epoch = backend.epoch_changes()
+            self._granting = 0.0
         if not self._granting and self._is_active() and (yield backend.ready(backend.timeout_s)):
             self._granting = clock()
         yield from self._write_report(backend, backend.timeout_s)
@@ -305,7 +310,8 @@ class Presence:
 
     def _entries(self) -> Work[list[ElectionEntry]]:
         self._changed = self._uses_changed = False
-        now, entries = self.loop.clock(), []
+        now = self.loop.clock()
+        entries = []
         for number, seat in enumerate(list(self._seats.values()), 1):
             entries.append(reports.shifted(seat.current(now), self._offset))
             if not number % reports.ENTRIES_PER_TURN:
@@ -314,7 +320,8 @@ class Presence:
 
     def _write_report(self, backend: Backend, timeout_s: float) -> Work[None]:
         entries = reports.worth_keeping((yield from self._entries()))
-        at, granting = self.loop.clock() + self._offset, self._granting and self._granting + self._offset
+        at = self.loop.clock() + self._offset
+        granting = self._granting and self._granting + self._offset
         heading = Heading(reports.FORMAT, round(at, 3), self.loop.closing, round(granting, 3))
         value = yield from reports.encoded(heading, entries)
         self._has_record = True
@@ -529,7 +536,9 @@ class Participation(RunObserver):
     def elected(self, lease: AnyLease) -> None:
         if (presence := self._presence) is None:
             return
-        token, on_step_down, self._orderly = lease.token, self._on_step_down, True
+        token = lease.token
+        on_step_down = self._on_step_down
+        self._orderly = True
         self._change(_Seat.begin_term, token, lease.slot, lease.node_id, lease._state.choice)
         if on_step_down is not None:
             presence.post(presence.watch, lease.name, token, partial(on_step_down, token))

@@ -170,7 +170,8 @@ class ElectionReport(NamedTuple):
 
     def entries(self, now: float) -> Iterator[ElectionEntry]:
         """Yield the readable entries. The participants of a process that has fallen silent count as dead."""
-        at, over = self.heading.at, self.is_over(now)
+        at = self.heading.at
+        over = self.is_over(now)
         with contextlib.suppress(zlib.error, *MALFORMED):
             for line in zlib.decompressobj().decompress(self.body, _BODY_MAX_BYTES).splitlines():
                 entry: ElectionEntry = _ENTRY.load(json.loads(line))
@@ -185,7 +186,8 @@ def encoded(heading: Heading, entries: Sequence[ElectionEntry]) -> Generator[Non
     """Return a report that fits in a record. Pass the most important entries first. Yields where it may pause."""
     shortened = False
     while True:
-        packer, body = zlib.compressobj(), b""
+        packer = zlib.compressobj()
+        body = b""
         for start in range(0, len(entries), ENTRIES_PER_TURN):
             if start:
                 yield None
@@ -197,7 +199,8 @@ def encoded(heading: Heading, entries: Sequence[ElectionEntry]) -> Generator[Non
         if shortened:
             entries = entries[: len(entries) * RECORD_VALUE_MAX_BYTES * 9 // (len(body) * 10)]
         else:
-            entries, shortened = [*entries[:DETAILED_ENTRIES], *map(_brief, entries[DETAILED_ENTRIES:])], True
+            entries = [*entries[:DETAILED_ENTRIES], *map(_brief, entries[DETAILED_ENTRIES:])]
+            shortened = True
 
 
 def without_pauses(work: Generator[None, Any, T]) -> T:
@@ -273,7 +276,8 @@ def _merged_failures(series: list[Failures], worked: float) -> Failures | None:
     current = [found for each in series if (found := each.after(worked))]
     if not current:
         return series[-1] if series else None
-    total, times = 0, set[float]()
+    total = 0
+    times = set[float]()
     for each in current:
         total += each.total if times.isdisjoint(each.times) else len(set(each.times) - times)
         times.update(each.times)
@@ -343,7 +347,8 @@ def encoded_step_downs(requests: Iterable[StepDown]) -> bytes:
 
 def list_reports(backend: Backend, timeout_s: float) -> Steps[list[ElectionReport]]:
     """Read the reports of all processes."""
-    reports, cursor = [], None
+    reports = []
+    cursor = None
     while True:
         page, cursor = yield backend.records(PROCESSES, cursor, timeout_s)
         reports += [report for key, record in page if (report := ElectionReport.of(key.encode(), record))]

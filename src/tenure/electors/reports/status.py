@@ -211,7 +211,8 @@ def _last_error(election: _Election) -> ElectionError | None:
     if entry.kind == "supervisor":
         # Each process serves different keys, so one's success says nothing about another's failures.
         failing = [each.failures for each, _ in running if each.failures and not each.worked]
-        failures, over = max(failing, key=lambda each: each.total, default=failures), not failing
+        failures = max(failing, key=lambda each: each.total, default=failures)
+        over = not failing
     return ElectionError(
         failures.node_id, moment(failures.times[-1]), failures.message, failures.total, moment(failures.first), over
     )
@@ -221,7 +222,8 @@ def _unplanned_changes(terms: Sequence[Term]) -> list[float]:
     """Return when leaders lost their lease, died, or failed after running steadily, in the slot where most did."""
     worst: list[float] = []
     for slot in {term.slot for term in terms}:
-        in_slot, changes = [term for term in terms if term.slot == slot], list[float]()
+        in_slot = [term for term in terms if term.slot == slot]
+        changes = list[float]()
         for term, successor in zip(in_slot, [*in_slot[1:], None], strict=True):
             if term.end == "lost" or (term.end == "failed" and term.ended - term.began >= reports.STEADY_S):
                 changes.append(term.ended)

@@ -124,7 +124,8 @@ class ElectorBase:
 
         It is a ``partial`` because a Python wrapper could be interrupted by Ctrl-C after the lease was granted.
         """
-        attempt, acquire = self._prepared, self._coordinator.acquire
+        attempt = self._prepared
+        acquire = self._coordinator.acquire
         # Rebuild the cached partial if a test has patched ``acquire``, or if the node id can change between attempts.
         if attempt is None or attempt.func != acquire or callable(self._options.node_id):
             attempt = self._prepared = functools.partial(acquire, **self._request())

@@ -146,7 +146,8 @@ class AsyncLeading(Generic[L]):
             if not self._optional:
                 raise not_granted(self._run.name)
             return cast(L, None)
-        self._lease, self._cancel = lease, cancel
+        self._lease = lease
+        self._cancel = cancel
         try:
             self._run.granted(lease)
             if not self._run.may_begin():
@@ -161,7 +162,8 @@ class AsyncLeading(Generic[L]):
             raise
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        lease, run = self._lease, self._run
+        lease = self._lease
+        run = self._run
         if lease is None:
             return
         try:

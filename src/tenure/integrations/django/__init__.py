@@ -72,7 +72,8 @@ class _Project(ThreadedApplication):
         return settings.TIME_ZONE or "UTC"
 
     def _adapt(self, job: Definition) -> None:
-        job.follows_django, job.is_thread_bound = True, _in_atomic_block
+        job.follows_django = True
+        job.is_thread_bound = _in_atomic_block
 
     @contextlib.contextmanager
     def _around(self) -> Iterator[None]:

@@ -46,7 +46,8 @@ def project_settings() -> dict[str, Any]:
 
 def url_of(connection: Any) -> str:
     """Return tenure's connection string for a Django connection. In tests, it points to the test database."""
-    given, vendor = connection.settings_dict, connection.vendor
+    given = connection.settings_dict
+    vendor = connection.vendor
     name = str(given["NAME"] or "")
     if vendor == "sqlite":
         if in_tests() or connection.is_in_memory_db():

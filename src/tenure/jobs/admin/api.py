@@ -235,11 +235,15 @@ class AsyncJobs:
                 resolved differently.
         """
         _check_outcome(done, result, new_key)
-        id, stored = id_text(id), pack(result, "the result", RESULT_MAX_BYTES)
-        storage, run = self._storage, await self._open_run(name, id)
+        id = id_text(id)
+        stored = pack(result, "the result", RESULT_MAX_BYTES)
+        storage = self._storage
+        run = await self._open_run(name, id)
         supplies_result = done and token is None and (result is not None or step)
         if supplies_result and (missing := _step_without_result(run, step)) is not None:
-            missing.result, missing.result_missing, missing.first_sent = stored, False, None
+            missing.result = stored
+            missing.result_missing = False
+            missing.first_sent = None
             await storage.apply(run, states.retried(run))
             return
         # The resolution may already be stored but not yet applied by a worker. In that case, repeating it is harmless,
@@ -274,7 +278,9 @@ class AsyncJobs:
             UsageError: the run does not exist or has finished, or is a failed loop that needs ``force``.
             Unavailable: a worker is executing the run. Nothing was changed.
         """
-        storage, id, wanted = self._storage, id_text(id), None if version is None else version_of(version)
+        storage = self._storage
+        id = id_text(id)
+        wanted = None if version is None else version_of(version)
         for pause_s in OWNER_WAIT_S:
             run = await self._open_run(name, id)
             if run.owner is None or await self._was_abandoned(run):
@@ -333,7 +339,9 @@ class AsyncJobs:
 
     async def _write_cancellation(self, name: str, found: StoredRun) -> StoredRun | None:
         """Cancel the run unless it finishes first, and return it as it is then stored."""
-        storage, key, cancel_requested = self._storage, found.key, False
+        storage = self._storage
+        key = found.key
+        cancel_requested = False
         run: StoredRun | None = found
         try:
             while run is not None and not run.finished:

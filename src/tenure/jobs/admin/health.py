@@ -88,7 +88,8 @@ def _count(job: JobStatus, runs: Sequence[StoredRun], *, delayed: bool = False) 
 
     Further delayed runs may not be due for a long time, so they only count with ``delayed``.
     """
-    affected, read = Counter(run.state for run in runs), Counter(run.state for run in job.open)
+    affected = Counter(run.state for run in runs)
+    read = Counter(run.state for run in job.open)
     complete = (state for state in affected if affected[state] == read[state] and (delayed or state != "scheduled"))
     return len(runs) + sum(job.unread[state] for state in complete)
 

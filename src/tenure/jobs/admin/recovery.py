@@ -58,7 +58,8 @@ async def read_incident(storage: JobStorage) -> Incident | None:
         return None
     held: dict[str, int] = {}
     for queue in await storage.queue_sizes(f"{queues.OPEN}ready/"):
-        count, job = 0, queues.owner_of(queue)[0]
+        count = 0
+        job = queues.owner_of(queue)[0]
         async for page in storage.index_pages(queue, queues.NEVER, TAKE_MAX):
             if (count := count + len(page)) >= HELD_COUNTED_MAX:
                 break
@@ -104,7 +105,8 @@ async def prepare_answer(
     storage: JobStorage, answer: Answer, restored_to: datetime | None, id: int | None
 ) -> IncidentLog:
     """Return the log with this answer, for ``write_answer``. See ``Jobs.answer_incident`` for the errors."""
-    losses, before = await storage.read_losses(), await storage.read_incident_log()
+    losses = await storage.read_losses()
+    before = await storage.read_incident_log()
     found = incidents.incidents_of(losses, before).open
     if id not in (None, 0 if found is None else found.first_version):
         raise _changed()

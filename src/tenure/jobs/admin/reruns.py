@@ -85,7 +85,8 @@ async def make_up(storage: JobStorage, about: Registration, due: datetime, *, fo
         raise UsageError(f"due must be a datetime with a time zone, got {due!r}", "set its tzinfo")
     if about.kind not in ("job", "schedule"):
         raise UsageError(f"{about.name!r} is scheduled by {about.kind}, so tenure cannot make up its times", "omit due")
-    due_ms, cursor = ms_of(due.timestamp()), await storage.read(Cursor, about.name) or Cursor()
+    due_ms = ms_of(due.timestamp())
+    cursor = await storage.read(Cursor, about.name) or Cursor()
     skip = await _checked_skip(storage, about, cursor, due_ms)
     if not force and (await _swept(storage, about.name)).may_have_deleted(skip.outcomes_since):
         what = f"the time {run_id(due_ms)} of {about.name!r}"
@@ -107,7 +108,8 @@ def _later(control: Control, cursor: Cursor) -> list[int]:
 
 
 async def _checked_skip(storage: JobStorage, about: Registration, cursor: Cursor, due_ms: int) -> Skip:
-    id, skip = run_id(due_ms), cursor.skip_of(due_ms)
+    id = run_id(due_ms)
+    skip = cursor.skip_of(due_ms)
     refusal = f"the time {id} of {about.name!r} cannot be made up, because"
     listed = f"'tenure jobs show {about.name}' lists the skipped times"
     if (run := await storage.peek(run_key(about.name, id))) is not None and not run.origin.unverified:

@@ -125,7 +125,8 @@ async def _by_index(
         loop = query.loop and await storage.peek(keys.run_key(job, query.loop))
         stretches += _stretches(job, query, loop.created if loop and not loop.stub else None)
     runs: list[StoredRun] = []
-    read, place = 0, None
+    read = 0
+    place = None
     async for page in _pages(storage, stretches, after):
         stored = list(readable_runs((each.key, each.record) for each in page))
         shown = {run.key: run for run in await listing.without_dead_owners(storage, stored) if query.accepts(run)}
@@ -133,7 +134,8 @@ async def _by_index(
             if read >= SCAN_MAX + limit or (entry.key in shown and len(runs) == limit):
                 return FoundRuns(runs, place)
             runs += [shown[entry.key]] if entry.key in shown else []
-            read, place = read + 1, f"{entry.queue},{entry.time},{entry.key}"
+            read = read + 1
+            place = f"{entry.queue},{entry.time},{entry.key}"
     return FoundRuns(runs, None)
 
 
@@ -165,12 +167,15 @@ async def _pages(storage: JobStorage, stretches: list[_Stretch], after: str | No
         places = [place for place, each in enumerate(stretches) if found and found[1].startswith(each.prefix)]
         if found is None or not places or int(found[2]) >= 2 * queues.NEVER:
             raise UsageError(f"after={after!r} is not a page of this search", "pass the next of the previous page")
-        start, stretches = (found[1], int(found[2]), found[3]), stretches[places[0] :]
+        start = (found[1], int(found[2]), found[3])
+        stretches = stretches[places[0] :]
     for prefix, since, until in stretches:
-        place, is_full = start if start[0].startswith(prefix) else (prefix, since, ""), True
+        place = start if start[0].startswith(prefix) else (prefix, since, "")
+        is_full = True
         while is_full and (page := await storage.index_page(prefix, place, TAKE_MAX)):
             yield (wanted := [each for each in page if until is None or each.time <= until])
-            place, is_full = page[-1][:3], len(wanted) == TAKE_MAX
+            place = page[-1][:3]
+            is_full = len(wanted) == TAKE_MAX
 
 
 # Explaining what was not found.

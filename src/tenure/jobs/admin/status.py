@@ -343,10 +343,12 @@ async def read_status(storage: JobStorage, name: str | None = None, limit: float
     for key in {*opened, *submitted, *unreadable} - jobs.keys():
         jobs[key] = JobStatus(Registration(key, "job"))
     for key, job in jobs.items():
-        job.control, job.cursor = controls.get(key, job.control), cursors.get(key, job.cursor)
+        job.control = controls.get(key, job.control)
+        job.cursor = cursors.get(key, job.cursor)
         job.history = histories.get(key, job.history)
         if key in opened:
-            job.open, job.unread = opened[key].runs, opened[key].unread
+            job.open = opened[key].runs
+            job.unread = opened[key].unread
         job.workers = [worker for worker in workers if key in worker.jobs]
         job.worker_left = max(job.history.worker_left, deaths.get(key, 0.0))
         job.saturated = [worker for worker in workers if key in worker.saturated]
@@ -383,7 +385,8 @@ async def _read_each(storage: JobStorage, kind: type[S], name: str | None, probl
 
 async def _read_workers(storage: JobStorage) -> tuple[list[WorkerRecord], dict[str, float]]:
     """Return the live workers, and by job the time of the latest death that no other worker has dealt with."""
-    records, live = await storage.workers(), await storage.live_workers()
+    records = await storage.workers()
+    live = await storage.live_workers()
     workers = [worker for lease, worker in sorted(records.items()) if lease in live]
     served = {job for worker in workers for job in worker.jobs.items()}
     missed = [worker for worker in records.values() if worker.jobs.items() - served]
@@ -560,7 +563,8 @@ async def read_run(storage: JobStorage, job: str, id: str, *, items: bool = True
 
 
 def job_state(job: JobStatus) -> JobState:
-    about, failures = job.about, job.history.failures
+    about = job.about
+    failures = job.history.failures
     scheduled = [*_open_scheduled_runs(job), *_finished_scheduled_runs(job)]
     return JobState(
         about.name,

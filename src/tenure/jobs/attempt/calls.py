@@ -75,7 +75,8 @@ def _without_steps(invocation: Invocation, option: str) -> Run | AsyncRun:
 
 async def _call_function(invocation: Invocation) -> EndAttempt | None:
     """Call the job's function for a run or a loop item."""
-    steps, item = Steps(invocation), invocation.run.item
+    steps = Steps(invocation)
+    item = invocation.run.item
     handle = handle_of(steps)
     uncommitted.watch()
     invocation.check()
@@ -141,7 +142,8 @@ async def _call_schedule(invocation: Invocation) -> EndAttempt | None:
     invocation.check()
     if job.storage.blocks:
         return await call()
-    task, loop = asyncio.current_task(), asyncio.get_running_loop()
+    task = asyncio.current_task()
+    loop = asyncio.get_running_loop()
 
     def cancel() -> None:
         # If the supervisor has abandoned this call, for example after a timeout, it cancels the task itself.

@@ -44,7 +44,8 @@ class EndAttempt(BaseException):
 
     def __init__(self, transition: Transition, cause: BaseException | None = None) -> None:
         super().__init__(transition.error)
-        self.transition, self.cause = transition, cause
+        self.transition = transition
+        self.cause = cause
         self.refused = self.timed_out = self.got_no_slot = False
         self.call: JobCall | None = None
         self.step: str | None = None
@@ -130,7 +131,11 @@ class Claim:
     """
 
     def __init__(self, job: Definition, worker: Worker, run: StoredRun, resources: Sequence[AnyLease]) -> None:
-        self.job, self.storage, self.worker, self.run, self.resources = job, job.io, worker, run, resources
+        self.job = job
+        self.storage = job.io
+        self.worker = worker
+        self.run = run
+        self.resources = resources
         self.owner = owner_of(worker.lease)
         self.key = key_of(run)
         self.guard = threading.RLock()
@@ -144,7 +149,8 @@ class Claim:
         self._winding_down_since = math.inf
         self._unwritable: object = None
         self._run_lease = worker.lease if worker.lease.name == self.lease_state.shown else None
-        self._writing, self._acquiring = threading.Lock(), threading.Lock()
+        self._writing = threading.Lock()
+        self._acquiring = threading.Lock()
         worker.claims[self] = None
         self._dangerous = self.storage.shared.dangerous
         if states.may_kill_worker(run):
@@ -155,7 +161,9 @@ class Claim:
 
         This creates the run if it is new. Raises VersionConflictError if another worker wrote the run first.
         """
-        run, job, execution = self.run, self.job, self.run.execution
+        run = self.run
+        job = self.job
+        execution = self.run.execution
         # A schedule's run is never retried, so it keeps the node id of the worker that made its only attempt.
         keeps_node_id = run.origin.single_attempt and self.exhausted
         node_id = None if keeps_node_id else self.worker.lease.node_id
@@ -195,7 +203,8 @@ class Claim:
         self.withdraw(LossReason.RELEASED)
         transition = await capacity.fitted(storage, self.run, transition)
         await self._write(storage, lambda: storage.apply(self.run, transition, self.job.should_retry_write, cause))
-        self.settled, self._unwritable = True, "the attempt has ended"
+        self.settled = True
+        self._unwritable = "the attempt has ended"
 
     async def _write(self, storage: JobStorage, write: Callable[[], Awaitable[None]]) -> None:
         # Writes only compete when the supervisor abandons a call that is saving, so polling is enough.
@@ -243,7 +252,8 @@ class Claim:
 
         This never applies to ``job.run``, because there may be no worker to continue the run.
         """
-        job, now = self.job, self.storage.monotonic()
+        job = self.job
+        now = self.storage.monotonic()
         if self.worker.direct or not (job.stopping.is_set() or job.waits_for_drain(direct=False)):
             self._winding_down_since = math.inf
             return False
@@ -277,7 +287,8 @@ class Claim:
         """
         with self._acquiring:
             if self._run_lease is None and self._is_lease_valid():
-                storage, lease_time = JobStorage(self.storage.coordinator.blocking), self.job.lease_time
+                storage = JobStorage(self.storage.coordinator.blocking)
+                lease_time = self.job.lease_time
                 lease = without_loop(storage.acquire(self.lease_state.shown, lease_time, 2 * lease_time))
                 try:
                     if lease is not None and without_loop(self.is_current(storage)):

@@ -19,8 +19,10 @@ L = TypeVar("L", Lease, AsyncLease)
 
 class _RunBase(Generic[L]):
     def __init__(self, steps: Steps) -> None:
-        self._steps, self._invocation = steps, steps.invocation
-        self._args, self._attempt = steps.invocation.run.args, steps.invocation.run.work.attempt
+        self._steps = steps
+        self._invocation = steps.invocation
+        self._args = steps.invocation.run.args
+        self._attempt = steps.invocation.run.work.attempt
 
     @property
     def id(self) -> str:

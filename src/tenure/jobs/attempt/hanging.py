@@ -28,8 +28,10 @@ async def watch(claim: Claim, returns: Callable[[], Awaitable[bool]]) -> None:
 
     ``returns`` waits for a moment, and returns whether the call has returned.
     """
-    job, storage = claim.job, claim.storage
-    name, leases = keys.hanging_prefix(claim.run) + storage.new_id(), list[AnyLease]()
+    job = claim.job
+    storage = claim.storage
+    name = keys.hanging_prefix(claim.run) + storage.new_id()
+    leases = list[AnyLease]()
 
     async def hold() -> None:
         with contextlib.suppress(CoordinationError):

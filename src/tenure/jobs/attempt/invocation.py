@@ -67,7 +67,10 @@ class Invocation:
     def __init__(
         self, claim: Claim, work: Work, body: Body, timeout: float | None, clock: Callable[[], float], kind: CallKind
     ) -> None:
-        self.claim, self.job, self.storage, self.token = claim, claim.job, claim.job.storage, claim.token
+        self.claim = claim
+        self.job = claim.job
+        self.storage = claim.job.storage
+        self.token = claim.token
         self.published = work
         self.run = self._run_with(_copy_of(work))
         self.stack: Callable[[], list[FrameType]] = list
@@ -75,7 +78,9 @@ class Invocation:
         self.refusal: BaseException | None = None
         self.outcome: BaseException | None = None
         self.finished = self.withdrawn = self.shielded = self.in_step = False
-        self._body, self._timeout, self._kind = body, timeout, kind
+        self._body = body
+        self._timeout = timeout
+        self._kind = kind
         self.limit_waits = LimitWaits(_stopwatch(clock, self.storage.monotonic), self.job.resources)
         self._states: list[ViewState] = []
         self.lease = self._view(claim.lease_state.shown, claim.token, claim)
@@ -200,7 +205,9 @@ class Invocation:
         return self._failure(self.run, error)
 
     def _failure(self, run: StoredRun, error: BaseException) -> EndAttempt:
-        storage, text, traceback = self.storage, describe(error), traceback_of(error)
+        storage = self.storage
+        text = describe(error)
+        traceback = traceback_of(error)
         if isinstance(error, NonRetryableError):
             return EndAttempt(states.rejected(run, text, traceback), error)
         retry_after = error.retry_after if isinstance(error, NotDone) else None
@@ -208,7 +215,8 @@ class Invocation:
             states.attempt_failed(run, text, storage.now(), self.job.retry, storage.random(), traceback, retry_after),
             error,
         )
-        ended.refused, ended.retry_after = error is self.refusal or isinstance(error, NotDone), retry_after
+        ended.refused = error is self.refusal or isinstance(error, NotDone)
+        ended.retry_after = retry_after
         return ended
 
     def rejection(self, message: str) -> EndAttempt:
@@ -252,7 +260,8 @@ class Invocation:
         with self.claim.guard:
             if self.finished or self.withdrawn:
                 return
-            self.withdrawn, self.outcome = True, outcome()
+            self.outcome = outcome()
+            self.withdrawn = True
             self.limit_waits.withdrawn = True
         self._end_views(LossReason.EXPIRED, str(self.outcome))
         self.tell_observers()

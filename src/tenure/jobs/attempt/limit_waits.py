@@ -29,7 +29,8 @@ class LimitWaits:
     """
 
     def __init__(self, age: Callable[[], float], resources: tuple[str, ...]) -> None:
-        self._age, self._resources = age, resources
+        self._age = age
+        self._resources = resources
         self.withdrawn = self._abandoned = False
         self._interruption: BaseException | None = None
         self._lock = threading.RLock()
@@ -48,7 +49,8 @@ class LimitWaits:
         """Implement ``context.limit_wait``."""
         if name in self._resources:
             raise NonRetryableError(f"this job already holds the lease {name!r}: give the Limit a different name")
-        wait, was_withdrawn = object(), self.withdrawn
+        wait = object()
+        was_withdrawn = self.withdrawn
         is_waiting = True
 
         def check() -> None:

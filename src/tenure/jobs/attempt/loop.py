@@ -75,8 +75,11 @@ class Loop:
     """
 
     def __init__(self, supervisor: CallSupervisor) -> None:
-        self.supervisor, self.claim = supervisor, supervisor.claim
-        self._run, self._job, self._storage = self.claim.run, self.claim.job, self.claim.storage
+        self.supervisor = supervisor
+        self.claim = supervisor.claim
+        self._run = self.claim.run
+        self._job = self.claim.job
+        self._storage = self.claim.storage
         # The identity of the items must not change in the middle of a loop, even if a new release changes ``once_per``.
         self.progress = self._run.loop = self._run.loop or LoopProgress(self._job.once_per)
         self.progress.slowed = self.exhausted = False
@@ -91,7 +94,8 @@ class Loop:
         self._counted: set[Item] = set()
         self._reads_first = self.progress.once_per == "item" or self.progress.rerun_at is not None
         self._epoch = self._current_epoch()
-        self._batch_began, self._batch_size = supervisor.clock(), 0
+        self._batch_began = supervisor.clock()
+        self._batch_size = 0
 
     async def next_items(self, count: int) -> list[StoredRun]:
         """Return up to ``count`` runs to claim, possibly none. Pass each to ``created`` or ``conflicted``."""
@@ -121,9 +125,11 @@ class Loop:
 
     async def before_items(self) -> None:
         """Move the loop's deaths to its progress, so that they can slow it down but cannot fail it."""
-        work, progress = self._run.work, self.progress
+        work = self._run.work
+        progress = self.progress
         if work.deaths:
-            work.deaths, progress.deaths = 0, progress.deaths + work.deaths
+            progress.deaths = progress.deaths + work.deaths
+            work.deaths = 0
             if progress.deaths >= PAUSE_AFTER_DEATHS:
                 delay_s = self._job.retry.delay_after_deaths(progress.deaths, self._storage.random())
                 raise self._slowed(f"{progress.deaths} workers in a row have died during its items", delay_s)
@@ -143,7 +149,8 @@ class Loop:
 
         They are all of one kind, for that very reason, and so one check is enough for each release of the job.
         """
-        job, once_per = self._job, self.progress.once_per
+        job = self._job
+        once_per = self.progress.once_per
         if job.checked_once_per == once_per:
             return
         # An item that moves from one queue to another is running in between.
@@ -172,7 +179,8 @@ class Loop:
 
     async def note_full_scan(self) -> None:
         """Record that every item has a run, which can end the effect of an incident on the job's new items."""
-        storage, name = self._storage, self._job.name
+        storage = self._storage
+        name = self._job.name
         if self._run.outcomes_since is not None:
             # The loop has extended the retention of its items, so it no longer relies on its predecessor.
             self._run.outcomes_since = max(self._run.outcomes_since, retained_since(self._job, self._run.created))
@@ -219,18 +227,21 @@ class Loop:
         return self.progress.pending[-1] if self.progress.pending else self.progress.after
 
     def _take_batch(self, least: int) -> list[Item]:
-        now, wanted = self.supervisor.clock(), least
+        now = self.supervisor.clock()
+        wanted = least
         # A direct worker gets no notification of a cancellation, so it saves before it starts anything.
         if not self.claim.worker.direct:
             in_time = int(self._batch_size * BATCH_S / max(now - self._batch_began, 1e-3))
             wanted = max(least, min(in_time, 2 * self._batch_size, BATCH_MAX))
-        batch, size = [self._checked(self._page.popleft(), self._position())], 0
+        batch = [self._checked(self._page.popleft(), self._position())]
+        size = 0
         # An invalid item starts a batch of its own, so that the items before it are processed.
         with contextlib.suppress(EndAttempt):
             while self._page and len(batch) < wanted and (size := size + size_of(batch[-1])) < BATCH_MAX_BYTES:
                 batch.append(self._checked(self._page[0], batch[-1]))
                 self._page.popleft()
-        self._batch_began, self._batch_size = now, len(batch)
+        self._batch_began = now
+        self._batch_size = len(batch)
         return batch
 
     def _checked(self, value: Any, after: Any) -> Item:
@@ -283,12 +294,15 @@ class Loop:
         """Return whether the item must be processed, in which case ``run`` is prepared to replace ``found``."""
         if found is None:
             return True
-        is_own, per_item = found.instance == run.instance, self.progress.once_per == "item"
+        is_own = found.instance == run.instance
+        per_item = self.progress.once_per == "item"
         if found.item is not None and found.item.released and (per_item or is_own):
             if self.progress.has_counted(item):
                 self._counted.add(item)
             # Resolutions and the rows of transactional steps belong to the old instance.
-            run.revision, run.instance, run.work = found.revision, found.instance, found.work
+            run.revision = found.revision
+            run.instance = found.instance
+            run.work = found.work
             run.execution.token = max(run.execution.token, found.execution.token)
             return True
         if not per_item and not is_own and found.finished:
@@ -308,7 +322,8 @@ class Loop:
 
     async def _note_seen(self, found: StoredRun) -> None:
         """Extend the retention of a finished item that this loop skips."""
-        now, seen = self._storage.latest(), found.seen or found.ended
+        now = self._storage.latest()
+        seen = found.seen or found.ended
         if seen is not None and now - seen > SEEN_RESOLUTION * self._job.retention:
             await self._storage.save(replace(found, seen=round(now, 3)))
 

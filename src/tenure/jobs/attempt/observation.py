@@ -55,7 +55,8 @@ class Observation:
     """
 
     def __init__(self, call: JobCall, clock: Callable[[], float]) -> None:
-        self.call, self._clock = call, clock
+        self.call = call
+        self._clock = clock
         self.step: str | None = None
         self._observers = observers()
         self._ended = False

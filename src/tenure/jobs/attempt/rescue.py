@@ -31,7 +31,8 @@ async def rescue(storage: JobStorage, run: StoredRun, held: str = "") -> bool:
     This holds the run's own lease, because the previous owner may be using it to fence a transaction. See
     ``Claim.fencing_lease``. ``held`` is the name of a lease that the caller already has.
     """
-    name, barrier = run_lease_name(run), None
+    name = run_lease_name(run)
+    barrier = None
     if name != held and (barrier := await storage.acquire(name, BARRIER_LEASE_S, LEASE_WAIT_S)) is None:
         return False
     try:

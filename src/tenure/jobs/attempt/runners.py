@@ -33,7 +33,8 @@ class UserCall:
     """
 
     def __init__(self, work: Callable[[], Coroutine[Any, Any, None]], returned: Callable[[], object]) -> None:
-        self.work, self.returned = work, returned
+        self.work = work
+        self.returned = returned
         self.thread = 0
         self.task: asyncio.Task[None] | None = None
 
@@ -86,7 +87,8 @@ class Threads(Runner):
 
     def __init__(self, name: str, context: contextvars.Context, around: Around = contextlib.nullcontext) -> None:
         super().__init__(context)
-        self._name, self._around = name, around
+        self._name = name
+        self._around = around
         self._lock = threading.Lock()
         self._idle: dict[queue.SimpleQueue[UserCall | None], Callable[[], bool]] = {}
         self._closed = False
@@ -167,7 +169,8 @@ class Tasks(Runner):
 
     def __init__(self, name: str, context: contextvars.Context) -> None:
         super().__init__(context)
-        self._name, self._loop = name, asyncio.get_running_loop()
+        self._name = name
+        self._loop = asyncio.get_running_loop()
 
     @property
     def alive(self) -> bool:

@@ -87,8 +87,12 @@ class StepTransaction:
     """Executes one attempt of a step with ``connection=`` in a database transaction."""
 
     def __init__(self, invocation: Invocation, database: Database, name: str, key: str) -> None:
-        self._invocation, self._database, self._name = invocation, database, name
-        self._job, self._run, self._storage = invocation.job, invocation.run, invocation.storage
+        self._invocation = invocation
+        self._database = database
+        self._name = name
+        self._job = invocation.job
+        self._run = invocation.run
+        self._storage = invocation.storage
         self._namespace = self._storage.backend.promises.namespace
         self._row = (self._namespace, key)
 
@@ -133,7 +137,8 @@ class StepTransaction:
 
     async def _commit(self, do: Callable[[], Awaitable[Resolution]]) -> str:
         """Run the step's transaction, and return the JSON stored in the step's row."""
-        database, invocation = self._database, self._invocation
+        database = self._database
+        invocation = self._invocation
         async with database.transaction():
             if database.dialect == "postgresql":
                 await self._terminate_earlier_attempt()
@@ -168,7 +173,8 @@ class StepTransaction:
 
     async def _terminate_earlier_attempt(self) -> None:
         """Terminate the transaction of an earlier attempt whose worker is frozen or whose thread was abandoned."""
-        database, lock = self._database, int.from_bytes(sha256(" ".join(self._row).encode()).digest()[:8], "big") >> 1
+        database = self._database
+        lock = int.from_bytes(sha256(" ".join(self._row).encode()).digest()[:8], "big") >> 1
         ((free, _),) = await database.execute(f"SELECT pg_try_advisory_xact_lock({lock}) AS free, {self._limit_time()}")
         if not free:
             self._invocation.check()
@@ -177,9 +183,12 @@ class StepTransaction:
 
     async def _lock_row(self) -> str | None:
         """Insert or lock the step's row. Return its stored result, or None if the step has not been committed yet."""
-        database, run, now = self._database, self._run, self._storage.earliest()
+        database = self._database
+        run = self._run
+        now = self._storage.earliest()
         pending = _PENDING + self._storage.new_id()
-        mysql, for_update = database.dialect == "mysql", "" if database.dialect == "sqlite" else " FOR UPDATE"
+        mysql = database.dialect == "mysql"
+        for_update = "" if database.dialect == "sqlite" else " FOR UPDATE"
 
         def values(result: str) -> tuple[Any, ...]:
             return run.job, run.key, run.instance, result, now, now + self._job.retention, *self._row
@@ -211,7 +220,8 @@ class StepTransaction:
         That happens when the store lost the run's record and it was recreated. Otherwise, the row is left over from an
         earlier run with the same id.
         """
-        storage, run = self._storage, self._run
+        storage = self._storage
+        run = self._run
         unique = run.origin.due_ms is not None and (run.item is None or run.item.once_per == "run")
         reusable = not unique and (run.execution.began or storage.now()) - written >= self._job.retention
         may_lose_writes = storage.backend.promises.records == "may_lose_writes"
@@ -251,7 +261,8 @@ class StepTransaction:
         This runs after a step, because tenure has no connection of its own to the application's database. Raises
         EndAttempt if the connection breaks. Other errors are only logged.
         """
-        job, now = self._job, self._storage.monotonic()
+        job = self._job
+        now = self._storage.monotonic()
         if now < job.cleanup_at.get(self._name, now):
             return
         job.cleanup_at[self._name] = now + sweep.interval(job)
@@ -266,8 +277,11 @@ class StepTransaction:
                 raise EndAttempt(states.postponed(self._run, why, self._storage.now())) from error
 
     async def _check_rows(self) -> int:
-        database, storage, now = self._database, self._storage, self._storage.earliest()
-        due, values = "WHERE namespace = ? AND job = ? AND check_at <= ?", (self._namespace, self._job.name, now)
+        database = self._database
+        storage = self._storage
+        now = self._storage.earliest()
+        due = "WHERE namespace = ? AND job = ? AND check_at <= ?"
+        values = (self._namespace, self._job.name, now)
         select = f"SELECT step_key, run, instance, ended FROM tenure_steps {due} ORDER BY check_at LIMIT {CLEANUP_ROWS}"
         async with database.transaction():
             rows = await database.execute(select, *values)

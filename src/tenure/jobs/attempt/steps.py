@@ -77,7 +77,8 @@ async def apply_resolutions(invocation: Invocation, default: Resolution | None =
     If ``default`` is given, it is stored for each call that has no resolution yet. Returns True if the run gets another
     attempt as a result. A worker's report that its own call failed is not enough for that.
     """
-    run, storage = invocation.run, invocation.storage
+    run = invocation.run
+    storage = invocation.storage
     if (found := run.work.open_step()) is None:
         return False
     name, step = found
@@ -97,7 +98,8 @@ async def apply_resolutions(invocation: Invocation, default: Resolution | None =
             return True
         elif resolution.by != "worker":
             default = default or resolution
-    settled, step.intents = unknown != step.intents, unknown
+    settled = unknown != step.intents
+    step.intents = unknown
     if not unknown and default is not None and default.new_key:
         step.new_keys += 1
         step.key = idempotency_key(run, name, step.new_keys)
@@ -154,7 +156,8 @@ class Steps:
         self._unstored: dict[str, object] = {}
 
     async def step(self, request: StepRequest) -> Any:
-        invocation, name = self.invocation, request.name
+        invocation = self.invocation
+        name = request.name
         if name in self.unawaited:
             self.unawaited.remove(name)
         if self.ended is None and invocation.in_step:
@@ -181,7 +184,8 @@ class Steps:
             invocation.in_step = False
 
     async def _result(self, options: _StepOptions) -> Any:
-        invocation, name = self.invocation, options.name
+        invocation = self.invocation
+        name = options.name
         step = invocation.run.work.steps.get(name)
         if step is None or not step.done:
             with invocation.observation.around_step(name):
@@ -192,7 +196,8 @@ class Steps:
 
     def _checked(self, request: StepRequest) -> _StepOptions:
         name, do, key_ttl, lookup, repeat_after, _, connection, at_least_once = request
-        job, rejection = self.invocation.job, self.invocation.rejection
+        job = self.invocation.job
+        rejection = self.invocation.rejection
         self._reach(name)
         kinds = self._check_recovery(request)
         try:
@@ -245,7 +250,8 @@ class Steps:
         return kinds
 
     def _check_database(self, name: str, database: Database, *, recovers: bool) -> None:
-        job, rejection = self.invocation.job, self.invocation.rejection
+        job = self.invocation.job
+        rejection = self.invocation.rejection
         if recovers:
             raise rejection(
                 f"step {name!r} has connection=, so it is never in doubt: remove key_ttl, lookup and at_least_once"
@@ -275,7 +281,8 @@ class Steps:
 
         A rollback would undo the step's writes, although the step would still be recorded as done.
         """
-        invocation, name = self.invocation, options.name
+        invocation = self.invocation
+        name = options.name
         if options.database is not None and await has_outer_transaction(options.database, invocation.storage.backend):
             raise invocation.rejection(
                 f"step {name!r} begins its own transaction, but its connection= is already in one: commit or roll "
@@ -289,7 +296,9 @@ class Steps:
 
     def _find_or_create(self, name: str) -> Step:
         """Find or create the record of a step that is not done. Raises EndAttempt if the step must not execute."""
-        invocation, run, work = self.invocation, self.invocation.run, self.invocation.run.work
+        invocation = self.invocation
+        run = self.invocation.run
+        work = self.invocation.run.work
         if (found := work.open_step()) is not None and found[0] != name:
             raise unreached(run, found[0])
         if name in work.steps:
@@ -332,8 +341,10 @@ class Steps:
 
         Returns if the step turns out to be done or is safe to retry, and raises EndAttempt otherwise.
         """
-        invocation, run = self.invocation, self.invocation.run
-        now, first = invocation.storage.now(), step.intents[0]
+        invocation = self.invocation
+        run = self.invocation.run
+        now = invocation.storage.now()
+        first = step.intents[0]
         if states.key_is_valid(first.sent, min(options.key_ttl, step.key_ttl), now):
             return
         why = f"step {options.name!r} may or may not have happened"
@@ -361,7 +372,8 @@ class Steps:
 
     async def _check_may_begin(self) -> None:
         """Raise if the attempt must end instead of starting another step."""
-        invocation, run = self.invocation, self.invocation.run
+        invocation = self.invocation
+        run = self.invocation.run
         invocation.expire_if_overdue()
         invocation.check()
         await invocation.claim.is_paused(invocation.storage)
@@ -370,7 +382,8 @@ class Steps:
             raise EndAttempt(states.handed_back(run))
 
     async def _perform(self, step: Step, options: _StepOptions) -> None:
-        invocation, storage = self.invocation, self.invocation.storage
+        invocation = self.invocation
+        storage = self.invocation.storage
         await self._check_may_begin()
         intent = Intent(invocation.token, invocation.claim.worker.lease.node_id, storage.now())
         if len(step.intents) >= INTENTS_KEPT:
@@ -378,7 +391,8 @@ class Steps:
             # token, so that a late result from just one of the calls is not taken as the outcome of both.
             step.intents[:2] = [replace(step.intents[1], sent=step.intents[0].sent, token=-abs(step.intents[1].token))]
         step.key_ttl = min(options.key_ttl, step.key_ttl) if step.intents else options.key_ttl
-        step.noticed, step.version = None, invocation.job.version
+        step.noticed = None
+        step.version = invocation.job.version
         step.intents.append(intent)
         states.call_begins(invocation.run)
         call = _Call(invocation, options.name, step, intent)
@@ -423,9 +437,12 @@ class Steps:
         A row in the application's database records whether the step committed, so the step needs no intent record and
         is never in doubt.
         """
-        invocation, job = self.invocation, self.invocation.job
+        invocation = self.invocation
+        job = self.invocation.job
         await self._check_may_begin()
-        step.key_ttl, step.noticed, step.version = 0.0, None, job.version
+        step.key_ttl = 0.0
+        step.noticed = None
+        step.version = job.version
         states.call_begins(invocation.run)
         # This write fails if the run was cancelled, and shows an operator which step is in progress.
         await invocation.save()
@@ -437,7 +454,8 @@ class Steps:
             return self._done(options.name, await job.call(options.do, step.key))
 
         transaction = StepTransaction(invocation, database, options.name, step.key)
-        storage, backend = invocation.storage, invocation.storage.backend
+        storage = invocation.storage
+        backend = invocation.storage.backend
         epoch_changes = backend.epoch_changes()
         try:
             resolution = await transaction.perform(do)
@@ -477,7 +495,8 @@ class Steps:
 
         This is safe while the service remembers the idempotency key, because it only replays its earlier response.
         """
-        invocation, storage = self.invocation, self.invocation.storage
+        invocation = self.invocation
+        storage = self.invocation.storage
         key_ttl = 0.0 if options.key_ttl == FOREVER_S else min(options.key_ttl, step.key_ttl)
         sent = min([step.first_sent or 0.0, *(period.since for period in invocation.claim.exposure)])
         if step.first_sent is None or not states.key_is_valid(sent, key_ttl, storage.now()):
@@ -503,7 +522,9 @@ class _Call:
     """Records the outcome of one call that this worker made. An outcome of None means unknown, as after a timeout."""
 
     def __init__(self, invocation: Invocation, name: str, step: Step, intent: Intent) -> None:
-        self._invocation, self._storage, self._intent = invocation, invocation.storage, intent
+        self._invocation = invocation
+        self._storage = invocation.storage
+        self._intent = intent
         self._is_repeat = any(each.node_id for each in step.intents[:-1])
         self._key_expires_at = step.intents[0].sent + step.key_ttl if step.key_ttl else math.inf
         self._duplicate = Duplicate(invocation.run.job, invocation.run.id, name, step.key, intent)
@@ -536,7 +557,9 @@ class _Call:
         return _may_have_happened(outcome) and self._storage.now() > self._key_expires_at
 
     async def _retrying(self, outcome: Resolution | None, write: Callable[[], Awaitable[None]]) -> None:
-        job, storage, call = self._invocation.job, self._storage, self._duplicate
+        job = self._invocation.job
+        storage = self._storage
+        call = self._duplicate
         until = storage.monotonic() + REPORT_TIMEOUT_FACTOR * job.lease_time
         with self._invocation.shield():
             while True:
@@ -553,7 +576,9 @@ class _Call:
                 await storage.sleep(min(job.lease_time / 10, 1.0))
 
     async def _report(self, outcome: Resolution | None, late: bool) -> None:
-        storage, run, call = self._storage, self._invocation.run, self._duplicate
+        storage = self._storage
+        run = self._invocation.run
+        call = self._duplicate
         late = late and (self._is_repeat or not await self._is_only_call())
         effective = await self._effective(outcome)
         may_have_happened = _may_have_happened(outcome)
@@ -568,7 +593,9 @@ class _Call:
 
     async def _effective(self, outcome: Resolution | None) -> Resolution | None:
         """Store a known outcome unless the call already has a resolution, and return the stored one."""
-        run, key, token = self._invocation.run, self._duplicate.key, self._intent.token
+        run = self._invocation.run
+        key = self._duplicate.key
+        token = self._intent.token
         if outcome is None:
             return await self._storage.resolution(run, key, token)
         return await self._storage.resolve(run, key, token, outcome)
@@ -582,7 +609,8 @@ class _Call:
         return [each for each in step.intents if each.node_id] == [self._intent]
 
     async def _record_duplicate(self) -> None:
-        storage, call = self._storage, self._duplicate
+        storage = self._storage
+        call = self._duplicate
         await storage.add_duplicate(replace(call, listed=storage.latest()))
         log.error(
             "job.duplicate name=%s id=%s step=%s key=%s", call.job, call.id, call.step, call.key, extra=log_fields()

@@ -55,7 +55,8 @@ class _Started:
 
     def __init__(self, claim: Claim, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         self.returned = False
-        self.changed, post = claim.changed, claim.storage.backend.loop.post
+        self.changed = claim.changed
+        post = claim.storage.backend.loop.post
         self.call = UserCall(work, lambda: post(self._note))
 
     def _note(self) -> None:
@@ -69,10 +70,12 @@ class CallSupervisor:
     """Starts and monitors the calls of user code in one attempt, one at a time. Runs on the I/O thread."""
 
     def __init__(self, claim: Claim, runner: Runner) -> None:
-        self.claim, self.runner = claim, runner
+        self.claim = claim
+        self.runner = runner
         self.clock = asyncio.get_running_loop().time
         self._give_up_at = self._log_at = math.inf
-        self._writes, self._checked_at = claim.writes, self.clock()
+        self._writes = claim.writes
+        self._checked_at = self.clock()
 
     async def call(
         self, work: Work, body: Body, kind: CallKind = "attempt", timeout: float | None = None
@@ -94,7 +97,8 @@ class CallSupervisor:
         else:
             await self._supervise(invocation, started, call)
         if isinstance(outcome := invocation.outcome, EndAttempt):
-            outcome.call, outcome.step = invocation.observation.call, invocation.observation.step
+            outcome.call = invocation.observation.call
+            outcome.step = invocation.observation.step
         elif outcome is not None:
             raise outcome if isinstance(outcome, (ClaimLost, CoordinationError)) else Crashed(outcome)
         return outcome
@@ -122,7 +126,8 @@ class CallSupervisor:
 
     def _time_left(self, invocation: Invocation) -> float:
         """Return the seconds until the call must be abandoned."""
-        claim, now = self.claim, self.clock()
+        claim = self.claim
+        now = self.clock()
         if not self.runner.can_abandon or invocation.finished:
             return math.inf
         if claim.cancellation is not None:
@@ -132,7 +137,8 @@ class CallSupervisor:
         return min(self._give_up_at - now, invocation.time_left())
 
     async def _abandon(self, invocation: Invocation, started: _Started, call: UserCall) -> None:
-        claim, job = self.claim, self.claim.job
+        claim = self.claim
+        job = self.claim.job
         if (cancellation := claim.cancellation) is not None:
             invocation.withdraw(lambda: EndAttempt(cancellation))
         invocation.expire_if_overdue()
@@ -177,7 +183,9 @@ class CallSupervisor:
         ``save`` is always awaited between these two. That way, observers see the exception even if saving fails, and
         ``on_error`` sees the run in its new state.
         """
-        job, run, exception = self.claim.job, self.claim.run, ended.exception
+        job = self.claim.job
+        run = self.claim.run
+        exception = ended.exception
         if exception is not None and observers():
             failure = JobFailure(ended.call or call_of(run, work), ended.step, exception, ended.transition.state)
             await self._on_runner(
@@ -190,7 +198,8 @@ class CallSupervisor:
             await self._call_on_error(work, exception)
 
     async def _call_on_error(self, work: Work, exception: BaseException) -> None:
-        job, run = self.claim.job, self.claim.run
+        job = self.claim.job
+        run = self.claim.run
         with contextlib.suppress(ClaimLost):
             if (failed := await self.call(work, error_handler(exception), "on_error", ON_ERROR_TIMEOUT_S)) is not None:
                 log.error(
@@ -212,7 +221,8 @@ class CallSupervisor:
                 await self._until_returned(started, limit_s)
 
     def _log_if_stopping(self) -> None:
-        claim, now = self.claim, self.clock()
+        claim = self.claim
+        now = self.clock()
         if claim.job.stopping.is_set() and now >= self._log_at:
             self._log_at = now + STOPPING_LOG_S[1]
             log.warning(
@@ -224,12 +234,15 @@ class CallSupervisor:
             self._log_at = now + STOPPING_LOG_S[0]
 
     async def _poll_for_cancel(self) -> None:
-        claim, now = self.claim, self.clock()
+        claim = self.claim
+        now = self.clock()
         # This costs one request for each run, so it is less frequent than the single poll for all other commands.
         interval_s = max(CANCEL_POLL_S, 2 * claim.worker.controls_age_s)
         if claim.writes != self._writes or not self.runner.can_abandon:
-            self._writes, self._checked_at = claim.writes, now
+            self._writes = claim.writes
+            self._checked_at = now
         if not claim.settled and (claim.needs_check or now - self._checked_at >= interval_s):
-            self._checked_at, claim.needs_check = now, False
+            self._checked_at = now
+            claim.needs_check = False
             with contextlib.suppress(CoordinationError):
                 await claim.is_current(claim.storage)

@@ -25,7 +25,8 @@ class ViewState(LeaseState):
         first = states[0]
         super().__init__(first.owner, name.encode(), b"", token, 0, first.node_id, first.lease_ms, True)
         # A view is never renewed, so suppress the warning about leases that are garbage collected without a release.
-        self.granted_ms, self.handle = first.granted_ms, True
+        self.granted_ms = first.granted_ms
+        self.handle = True
         self._states: list[LeaseState] = []
         self._unsubscribe: list[Callable[[], object]] = []
         for state in states:
@@ -53,7 +54,9 @@ class ViewState(LeaseState):
     def finish(self, reason: LossReason, detail: str = "") -> None:
         with self.owner.guard:
             if not self.reason:
-                self.was_lost, self.detail, self.reason = reason != LossReason.RELEASED, detail, reason
+                self.was_lost = reason != LossReason.RELEASED
+                self.detail = detail
+                self.reason = reason
             unsubscribe, self._unsubscribe = self._unsubscribe, []
         for callback in (*unsubscribe, *self.take_callbacks()):
             callback()

@@ -33,7 +33,9 @@ class _IoTask(Generic[T]):
     def __init__(
         self, backend: Backend, work: Callable[[], Coroutine[Any, Any, T]], notify: Callable[[], object]
     ) -> None:
-        self._backend, self._work, self._notify = backend, work, notify
+        self._backend = backend
+        self._work = work
+        self._notify = notify
         self._task: asyncio.Task[T] | None = None
         self._ended = False
         backend.loop.post(contextvars.Context().run, self._begin)
@@ -82,7 +84,8 @@ async def call(job: Definition, work: Work[T]) -> T:
 
 
 def _call_blocking(job: Definition, work: Work[T]) -> T:
-    backend, caller = job.io.backend, CallingThread()
+    backend = job.io.backend
+    caller = CallingThread()
     backend.check_blocking()
     inline = (job.timeout is None and job.item_concurrency == 1) or job.is_thread_bound()
     runner = caller if inline else Threads(f"tenure {job.name}", caller.context)
@@ -104,7 +107,8 @@ def _call_blocking(job: Definition, work: Work[T]) -> T:
 
 
 async def _call_async(job: Definition, work: Work[T]) -> T:
-    loop, ended = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    ended = asyncio.Event()
     runner = Tasks(f"tenure {job.name}", contextvars.copy_context())
 
     def notify() -> None:

@@ -66,7 +66,8 @@ class Disposition(NamedTuple):
 
 async def check_claimable(job: Definition, worker: Worker, run: StoredRun) -> Disposition | None:
     """Return the reason why this worker cannot claim the run, or None if it can. A dead owner is removed first."""
-    storage, due = job.io, states.ready_at(run)
+    storage = job.io
+    due = states.ready_at(run)
     if due is None or await _end_bypass(job, run):
         return Disposition("taken")
     if due > (storage.earliest() if run.state == "scheduled" else storage.now()) or not may_claim(job, run):
@@ -82,7 +83,8 @@ async def check_claimable(job: Definition, worker: Worker, run: StoredRun) -> Di
 
 async def _end_bypass(job: Definition, run: StoredRun) -> bool:
     """Return a run that bypassed an earlier pause to its usual queue, from which a paused job takes nothing."""
-    bypassed, paused_since = run.origin.bypassed_pause, job.io.control(job.name).paused_since_ms
+    bypassed = run.origin.bypassed_pause
+    paused_since = job.io.control(job.name).paused_since_ms
     if bypassed is None or run.owner is not None or (paused_since or 0) <= bypassed:
         return False
     run.origin.bypassed_pause = None
@@ -182,7 +184,9 @@ async def execute(
 
     ``succeeded`` is called as soon as the function has returned, so the next run need not wait for the final write.
     """
-    job, run, storage = claim.job, claim.run, claim.storage
+    job = claim.job
+    run = claim.run
+    storage = claim.storage
     job.attempts_since_sweep += 1
     try:
         # The store may have lost writes between the read and the claim.
@@ -208,7 +212,8 @@ async def execute(
 
 async def _call(supervisor: CallSupervisor, loop_body: LoopBody | None) -> EndAttempt | None:
     claim = supervisor.claim
-    job, run = claim.job, claim.run
+    job = claim.job
+    run = claim.run
     if claim.exposure and (transition := _after_lost_writes(claim)) is not None:
         return EndAttempt(transition)
     if (refusal := _refusal(job, run)) is not None:
@@ -232,7 +237,8 @@ def _after_lost_writes(claim: Claim) -> states.Transition | None:
 
 def _refusal(job: Definition, run: StoredRun) -> str | None:
     """Return an error message if it is unsafe to call the job's function for this run, or None."""
-    origin, advice = run.origin, "deploy the old code to finish it, or cancel it"
+    origin = run.origin
+    advice = "deploy the old code to finish it, or cancel it"
     if origin.single_attempt != job.single_attempt:
         was, now = ("a schedule", "a job") if origin.single_attempt else ("a job", "a schedule")
         return f"this run belongs to {was}, but {job.name!r} is now {now}: {advice}"
@@ -261,7 +267,8 @@ async def _report_late_success(claim: Claim) -> None:
 
     This can happen during a database restart. Without the correction, an operator might repeat the run.
     """
-    storage, own = claim.storage, claim.run
+    storage = claim.storage
+    own = claim.run
     while (run := await storage.peek(claim.key)) is not None and run.instance == own.instance:
         with contextlib.suppress(VersionConflictError):
             if run.state not in ("done", "cancelled"):

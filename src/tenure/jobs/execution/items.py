@@ -51,7 +51,8 @@ class _Pace:
     """
 
     def __init__(self, rate: float | None, width: int, now: float) -> None:
-        self._interval_s, self._max_width = 0.0 if rate is None else 1 / rate, width
+        self._interval_s = 0.0 if rate is None else 1 / rate
+        self._max_width = width
         self.next_at = now
         self.width = float(width)
 
@@ -69,7 +70,8 @@ class _Pace:
         self.width = min(self._max_width, self.width + 1 / self.width)
 
     def refused(self, until: float) -> None:
-        self.next_at, self.width = max(self.next_at, until), max(1.0, self.width / 2)
+        self.next_at = max(self.next_at, until)
+        self.width = max(1.0, self.width / 2)
 
 
 class _Retries:
@@ -87,7 +89,10 @@ class _Retries:
     """
 
     def __init__(self, job: Definition, worker: Worker, *, allowed: bool, gives_way: bool) -> None:
-        self._job, self._worker, self._storage, self._allowed = job, worker, job.io, allowed
+        self._job = job
+        self._worker = worker
+        self._storage = job.io
+        self._allowed = allowed
         self._lease: AnyLease | None = None
         self._stored: RetryPause | None = None
         self._look_for_loop_at = 0.0 if gives_way else math.inf
@@ -96,7 +101,8 @@ class _Retries:
         self.next_due_at = math.inf
 
     async def take(self, limit: int) -> list[StoredRun]:
-        job, storage = self._job, self._storage
+        job = self._job
+        storage = self._storage
         self.next_at = storage.now() + RETRY_POLL_S
         if not (due := job.due_queues("item")) or not await self._may_take():
             return []
@@ -106,7 +112,8 @@ class _Retries:
         return [run for run in readable_runs(taken.records) if await check_claimable(job, self._worker, run) is None]
 
     async def _may_take(self) -> bool:
-        job, storage = self._job, self._storage
+        job = self._job
+        storage = self._storage
         if not self._allowed and (self._lease is None or self._lease.confidence == "lost"):
             wait_s, self.lease_wait_s = self.lease_wait_s, 0.0
             self._lease = await storage.acquire(keys.retries_lease_name(job.name), job.lease_time, wait_s)
@@ -142,7 +149,9 @@ class _Retries:
         self.streak.until = max(self.streak.until, until)
 
     async def save(self) -> None:
-        job, storage, own = self._job, self._storage, self.streak
+        job = self._job
+        storage = self._storage
+        own = self.streak
         while own != (self._stored or RetryPause()):
             found = await storage.read(RetryPause, job.name) or RetryPause()
             counts = found if self._stored is None else own
@@ -166,8 +175,13 @@ class Items:
     def __init__(
         self, job: Definition, worker: Worker, runner: Runner, resources: Sequence[AnyLease], loop: Loop | None
     ) -> None:
-        self._job, self._storage, self._worker, self._resources, self._loop = job, job.io, worker, resources, loop
-        self._runner, self._clock = runner, asyncio.get_running_loop().time
+        self._job = job
+        self._storage = job.io
+        self._worker = worker
+        self._resources = resources
+        self._loop = loop
+        self._runner = runner
+        self._clock = asyncio.get_running_loop().time
         self._changed = asyncio.Event() if loop is None else loop.claim.changed
         gives_way = loop is None and not resources and not worker.direct
         self._retries = _Retries(job, worker, allowed=loop is None or bool(resources), gives_way=gives_way)
@@ -186,7 +200,8 @@ class Items:
         self._ending: BaseException | None = None
 
     def _end_of_turn(self) -> float:
-        now, plan = self._storage.now(), self._job.plan
+        now = self._storage.now()
+        plan = self._job.plan
         return min(now + TURN_S, math.inf if plan is None else plan.after(ms_of(now)) / 1000)
 
     async def run(self) -> Disposition:
@@ -268,7 +283,8 @@ class Items:
 
     async def _start_items(self) -> float:
         """Start some items if that is allowed now, and return the seconds to wait before trying again."""
-        loop, now = self._loop, self._storage.now()
+        loop = self._loop
+        now = self._storage.now()
         has_new = loop is not None and not loop.exhausted
         has_retries = self._retries.next_at <= now and (has_new or now < self._turn_ends_at or not self._attempted)
         if not has_new and not has_retries:
@@ -287,15 +303,18 @@ class Items:
     async def _start_batch(self, count: int, loop: Loop | None, *, has_retries: bool) -> None:
         """Start up to ``count`` retries, or new items of ``loop``."""
         if loop is not None and not (has_retries and self._prefers_retry):
-            runs, first = await loop.next_items(count), True
+            runs = await loop.next_items(count)
+            first = True
         else:
-            runs, first = await self._retries.take(count), False
+            runs = await self._retries.take(count)
+            first = False
         # Alternate, so that neither kind can starve the other.
         self._prefers_retry = first
         await self._claim_all(runs, first=first)
 
     async def _stop_if_requested(self) -> None:
-        job, loop = self._job, self._loop
+        job = self._job
+        loop = self._loop
         if loop is None:
             await self._storage.refresh_controls(self._worker.controls_age_s)
             leases = (self._worker.lease, *self._resources)
@@ -362,7 +381,8 @@ class Items:
                 self._stop(EndAttempt(states.held(self._loop.claim.run)))
 
     def _slow_down(self, run: StoredRun, ended: EndAttempt, first: bool) -> None:
-        loop, now = self._loop, self._storage.now()
+        loop = self._loop
+        now = self._storage.now()
         if ended.got_no_slot:
             if self._job.item_concurrency == 1:
                 # Nothing has failed, so keep the items in order.
@@ -378,7 +398,8 @@ class Items:
 
     def _count_miss(self, run: StoredRun, ended: EndAttempt, loop: Loop | None) -> None:
         """Pause after a series of failures. Failed retries have their own series, which does not hold up the loop."""
-        now, streak = self._storage.now(), self._retries.streak
+        now = self._storage.now()
+        streak = self._retries.streak
         if loop is not None:
             if (pause_s := loop.missed(run)) is not None:
                 self._pause(now + pause_s, f"{loop.progress.misses} consecutive items failed")
@@ -435,7 +456,8 @@ async def run_items(
 
 async def run_loop(supervisor: CallSupervisor) -> EndAttempt | None:
     """The body of a loop's attempt. Returns None once every item has had its first attempt. May raise ClaimLost."""
-    claim, storage = supervisor.claim, supervisor.claim.storage
+    claim = supervisor.claim
+    storage = supervisor.claim.storage
     try:
         await run_items(claim.job, claim.worker, supervisor.runner, claim.resources, loop := Loop(supervisor))
         await loop.note_full_scan()

@@ -21,7 +21,9 @@ class Slot:
     """A place in the line. ``granted`` says that it is among the first ``concurrency``."""
 
     def __init__(self, slots: Slots) -> None:
-        self._slots, self.granted, self.changed = slots, len(slots.line) < slots.concurrency, asyncio.Event()
+        self._slots = slots
+        self.granted = len(slots.line) < slots.concurrency
+        self.changed = asyncio.Event()
         slots.line[self] = None
 
     async def wait(self) -> bool:
@@ -45,5 +47,6 @@ class Slots:
     """The slots of one job, in the order in which they were taken. ``freed`` is called when one leaves the line."""
 
     def __init__(self, concurrency: int, freed: Callable[[], object]) -> None:
-        self.concurrency, self.freed = concurrency, freed
+        self.concurrency = concurrency
+        self.freed = freed
         self.line: dict[Slot, None] = {}

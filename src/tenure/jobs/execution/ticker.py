@@ -134,7 +134,8 @@ async def _start_cursor(job: Definition, storage: JobStorage, plan: Plan, before
     while True:
         # This request also gives a Raft client the server's time, which is needed below.
         lost_ms = ms_of((await storage.incidents()).lost_until)
-        found, now_ms = await storage.read(Cursor, job.name), ms_of(storage.now())
+        found = await storage.read(Cursor, job.name)
+        now_ms = ms_of(storage.now())
         cursor = replace(found) if found else _new_cursor(job, lost_ms)
         if found and before and _starts_anew(plan, before, found, now_ms):
             cursor.last_ms = max(cursor.last_ms, now_ms)
@@ -173,12 +174,14 @@ def _new_cursor(job: Definition, lost_ms: int) -> Cursor:
 
 
 def _remember_cursor(job: Definition, cursor: Cursor) -> None:
-    job.started_at, job.cursor_ms = None, cursor.last_ms
+    job.started_at = None
+    job.cursor_ms = cursor.last_ms
 
 
 async def tick(job: Definition, worker: Worker, runner: Runner, waiting_since_ms: int) -> Tick:
     """Create and execute a run if a scheduled time is due or ``run_now`` was called."""
-    storage, plan = job.io, job.plan
+    storage = job.io
+    plan = job.plan
     assert plan is not None
     await storage.refresh_controls(worker.controls_age_s)
     # Read the clock first, because a scheduled time can pass while ``_next`` writes the cursor.
@@ -218,21 +221,25 @@ async def _next(job: Definition, waiting_since_ms: int) -> tuple[Cursor, StoredR
 
 
 async def _decide(job: Definition, waiting_since_ms: int) -> tuple[Cursor, Decision, StoredRun | None]:
-    storage, plan = job.io, job.plan
+    storage = job.io
+    plan = job.plan
     assert plan is not None
     found = await storage.read(Cursor, job.name)
     incidents = await storage.incidents(for_schedule=job.single_attempt)
-    control, lost_ms = storage.control(job.name), ms_of(incidents.lost_until)
+    control = storage.control(job.name)
+    lost_ms = ms_of(incidents.lost_until)
     cursor = found or _new_cursor(job, lost_ms)
     await _rewind_if_lost(job, cursor, lost_ms)
     _remember_cursor(job, cursor)
-    decision, run = Decision(None, cursor.last_ms, []), None
+    decision = Decision(None, cursor.last_ms, [])
+    run = None
     if not control.blocks_run(job.version) and not (job.single_attempt and incidents.open):
         gaps = gaps_of(control, incidents, single_attempt=job.single_attempt)
         decision = decide(plan, cursor.last_ms, ms_of(storage.earliest()), gaps, waiting_since_ms)
     is_urgent = decision.due_ms is not None and _due_time_goes_first(plan, cursor, control)
     if (wanted := cursor.to_make_up(control)) and not is_urgent and not _is_paused(job):
-        decision, run = Decision(None, cursor.last_ms, []), _made_up_run(job, cursor, wanted[0])
+        decision = Decision(None, cursor.last_ms, [])
+        run = _made_up_run(job, cursor, wanted[0])
     elif decision.due_ms is not None:
         run = job.new_run(run_id(decision.due_ms))
         run.origin.due_ms = decision.due_ms
@@ -240,7 +247,9 @@ async def _decide(job: Definition, waiting_since_ms: int) -> tuple[Cursor, Decis
         # All workers derive the same id from the request. It is shifted by 1 ms if it coincides with a scheduled time.
         due_ms = control.requested_ms + (plan.newest(control.requested_ms) == control.requested_ms)
         run = job.new_run(run_id(due_ms))
-        run.origin.due_ms, run.origin.requested, run.origin.bypassed_pause = due_ms, True, control.paused_since_ms
+        run.origin.due_ms = due_ms
+        run.origin.requested = True
+        run.origin.bypassed_pause = control.paused_since_ms
     if run is not None:
         run.origin.unverified = True
     return cursor, decision, run
@@ -252,19 +261,23 @@ def _due_time_goes_first(plan: Plan, cursor: Cursor, control: Control) -> bool:
 
 
 def _made_up_run(job: Definition, cursor: Cursor, due_ms: int) -> StoredRun:
-    run, skip = job.new_run(run_id(due_ms)), cursor.skip_of(due_ms)
+    run = job.new_run(run_id(due_ms))
+    skip = cursor.skip_of(due_ms)
     assert skip is not None
-    run.origin.due_ms, run.origin.made_up = due_ms, True
+    run.origin.due_ms = due_ms
+    run.origin.made_up = True
     run.outcomes_since = skip.outcomes_since
     return run
 
 
 async def _rewind_if_lost(job: Definition, cursor: Cursor, lost_ms: int) -> None:
     if await _newest_was_lost(job, cursor, cursor.last_ms, lost_ms):
-        cursor.last_ms, cursor.newest = cursor.last_ms - 1, None
+        cursor.last_ms = cursor.last_ms - 1
+        cursor.newest = None
     elif await _newest_was_lost(job, cursor, cursor.followed_ms, lost_ms):
         # Move back to before the ``run_now`` request, which can be 1 ms earlier than the time in its run's id.
-        cursor.followed_ms, cursor.newest = cursor.followed_ms - 2, None
+        cursor.followed_ms = cursor.followed_ms - 2
+        cursor.newest = None
 
 
 async def _newest_was_lost(job: Definition, cursor: Cursor, due_ms: int, lost_ms: int) -> bool:
@@ -348,7 +361,8 @@ async def _advance(job: Definition, cursor: Cursor, decision: Decision, run: Sto
         if job.once_per == "item":
             skip.outcomes_since = await outcomes_since(job, job.io, skip.first_ms / 1000)
         _add_skip(job.plan, cursor, skip)
-    cursor.last_ms, cursor.next_ms = decision.last_ms, job.plan.after(decision.last_ms)
+    cursor.last_ms = decision.last_ms
+    cursor.next_ms = job.plan.after(decision.last_ms)
     if run is not None:
         cursor.newest = run.id
         cursor.followed_ms = (run.origin.due_ms or 0) if run.origin.requested else cursor.followed_ms
@@ -358,6 +372,7 @@ async def _advance(job: Definition, cursor: Cursor, decision: Decision, run: Sto
         return False
     _remember_cursor(job, cursor)
     for skip in decision.skipped:
-        first, last_id = run_id(skip.first_ms), run_id(skip.last_ms)
+        first = run_id(skip.first_ms)
+        last_id = run_id(skip.last_ms)
         log.warning("job.skipped name=%s first=%s last=%s reason=%s", job.name, first, last_id, skip.reason)
     return True

@@ -94,7 +94,8 @@ async def _attempt_next(
 def _is_still_due(job: Definition, kind: queues.RunKind) -> Callable[[], Awaitable[bool]]:
     """Return a check for a waiting turn, whose runs may be paused, cancelled or executed elsewhere in the meantime."""
     storage = job.io
-    control, asked_at = storage.control(job.name), storage.monotonic()
+    control = storage.control(job.name)
+    asked_at = storage.monotonic()
 
     async def check() -> bool:
         nonlocal asked_at

@@ -70,7 +70,8 @@ def decode(kind: type[S], key: str, data: bytes, revision: int = 0) -> S:
             record: S = _codec(kind).load(found)
             record.revision = revision
             return record
-        newer, older = number > kind.FORMAT, 0 < number < kind.OLDEST_FORMAT
+        newer = number > kind.FORMAT
+        older = 0 < number < kind.OLDEST_FORMAT
     except MALFORMED:
         newer = older = False
     if newer:

@@ -128,7 +128,8 @@ def exposure(run: StoredRun, incidents: Incidents, scanned_at: float, retention:
 
 
 def _exposed_since(run: StoredRun, period: LostPeriod, scanned_at: float, retention: float) -> float | None:
-    origin, is_known_copy = run.origin, period.copy and period.ended < math.inf
+    origin = run.origin
+    is_known_copy = period.copy and period.ended < math.inf
     # Any lost loop may have processed an item, but nothing remembers its outcome beyond the retention.
     unscanned_until = min(period.ended + retention, scanned_at if scanned_at > period.ended else math.inf)
     if run.item is not None and run.item.once_per == "item" and run.created <= unscanned_until and not is_known_copy:

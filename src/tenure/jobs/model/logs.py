@@ -25,7 +25,8 @@ class RecentFailures:
 
     def add(self, run: StoredRun) -> bool:
         """Note a run's latest failure, and return whether its job has had none of that exception type recently."""
-        kind, now = (run.job, str(run.error).partition(":")[0]), run.updated
+        kind = (run.job, str(run.error).partition(":")[0])
+        now = run.updated
         recent = {each: at for each, at in self._logged_at.items() if abs(now - at) < FAILURE_ERROR_EVERY_S}
         self._logged_at = {kind: now, **recent}
         return kind not in recent
@@ -48,7 +49,10 @@ def log_transition(
     """Log a run's state change. ``work`` is passed separately because a finished run no longer contains it."""
     if not _is_logged(run, event):
         return
-    job, id, attempts, error = run.job, run.id, run.work.attempts, run.error
+    job = run.job
+    id = run.id
+    attempts = run.work.attempts
+    error = run.error
     extra = log_fields(call_of(run, work))
     if event in FAILURES:
         extra[FAILURE_FIELD] = True

@@ -72,7 +72,8 @@ def traceback_of(error: BaseException) -> str:
     if len(text) <= TRACEBACK_MAX_CHARACTERS:
         return text
     half = (TRACEBACK_MAX_CHARACTERS - len(_OMITTED.format(len(frames)))) // 2
-    outer, inner = text[:half].splitlines(True)[:-1], text[-half:].splitlines(True)[1:]
+    outer = text[:half].splitlines(True)[:-1]
+    inner = text[-half:].splitlines(True)[1:]
     return "".join([*outer, _OMITTED.format(len(frames) - len(outer) - len(inner)), *inner])
 
 
@@ -127,8 +128,11 @@ class Step(Part):
     def finish(self, resolution: Resolution) -> None:
         if resolution.result_missing and resolution.by == "worker" and 0 < self.key_ttl < FOREVER_S:
             self.first_sent = self.intents[0].sent
-        self.done, self.intents, self.noticed = True, [], None
-        self.result, self.result_missing = resolution.result, resolution.result_missing
+        self.done = True
+        self.intents = []
+        self.noticed = None
+        self.result = resolution.result
+        self.result_missing = resolution.result_missing
 
 
 @dataclass
@@ -549,7 +553,8 @@ class JobHistory(Stored):
             if streak is None or streak.over:
                 self.failures = Streak(1, failure, failure)
             else:
-                streak.count, streak.last = streak.count + 1, failure
+                streak.count = streak.count + 1
+                streak.last = failure
         elif streak is not None and run.state != "cancelled" and run.ended >= streak.last.at:
             streak.over = True
 

@@ -177,7 +177,9 @@ def is_slowed_down(run: StoredRun) -> bool:
 
 def delay(run: StoredRun, until: float) -> None:
     """Delay a new run until the given time."""
-    run.state, run.wake_at, run.origin.delayed_until = "scheduled", until, until
+    run.state = "scheduled"
+    run.wake_at = until
+    run.origin.delayed_until = until
 
 
 def new_item(loop: StoredRun, item: Item, now: float) -> StoredRun:
@@ -233,10 +235,12 @@ def attempt_failed(
     When no attempts are left, a call with an unknown outcome puts the run in doubt, unless its idempotency key is still
     valid.
     """
-    attempts, wake_at = run.work.attempts, None
+    attempts = run.work.attempts
+    wake_at = None
     state: State = "failed"
     if not is_exhausted(run, retry):
-        state, wake_at = "waiting", now + max(retry.delay(attempts, random), retry_after or 0.0)
+        state = "waiting"
+        wake_at = now + max(retry.delay(attempts, random), retry_after or 0.0)
     elif is_unsafe_to_repeat(run, now):
         state = "in_doubt"
     return Transition("attempt_failed", state, attempts, error, wake_at, failure=True, traceback=traceback)
@@ -374,7 +378,10 @@ def apply(run: StoredRun, transition: Transition, now: float) -> None:
     elif event == "retried":
         _reset_failures(run)
         run.origin.delayed_until = min(run.origin.delayed_until, now)
-    run.state, run.error, run.wake_at, run.owner = transition.state, error, transition.wake_at, transition.owner
+    run.state = transition.state
+    run.error = error
+    run.wake_at = transition.wake_at
+    run.owner = transition.owner
     run.version = transition.version or run.version
     if _is_final(run):
         _finish(run, event, now)
@@ -385,14 +392,17 @@ def _is_final(run: StoredRun) -> bool:
 
 
 def _count(run: StoredRun, transition: Transition) -> None:
-    work, event = run.work, transition.event
+    work = run.work
+    event = transition.event
     if event == "claimed":
         work.attempt += transition.attempts - work.attempts
     elif event == "worker_lost":
         work.deaths += 1
     elif event == "retried" or (event == "resolved" and not transition.attempts):
         work.deaths = 0
-    work.attempts, work.interrupted, work.held = transition.attempts, event == "worker_lost", event == "held"
+    work.attempts = transition.attempts
+    work.interrupted = event == "worker_lost"
+    work.held = event == "held"
 
 
 def _note_claim(execution: Execution, transition: Transition, now: float) -> None:
@@ -405,11 +415,14 @@ def _note_failure(run: StoredRun, transition: Transition, error: str, now: float
     """Add a failure to the run's list, and return the error as it was stored."""
     run.traceback = transition.traceback
     if transition.brief:
-        error, run.traceback, run.failures = error[:BRIEF_ERROR_MAX_CHARACTERS], None, []
+        error = error[:BRIEF_ERROR_MAX_CHARACTERS]
+        run.traceback = None
+        run.failures = []
     failures = [*run.failures, Failure(now, error, run.execution.node_id)][-FAILURES_KEPT:]
     while len(failures) > 1 and sum(len(ascii(each.error)) for each in failures) > FAILURES_MAX_BYTES:
         del failures[0]
-    run.failures, run.work.failing_since = failures, run.work.failing_since or now
+    run.failures = failures
+    run.work.failing_since = run.work.failing_since or now
     return error
 
 
@@ -424,9 +437,12 @@ def _reset_failures(run: StoredRun) -> None:
 def _finish(run: StoredRun, event: Event, now: float) -> None:
     """Mark the run as finished, and drop everything that is not needed for deduplication or display."""
     steps = run.work.steps
-    run.ended, run.first_revision, run.origin = now, 0, replace(run.origin, traceparent=None, delayed_until=0.0)
+    run.ended = now
+    run.first_revision = 0
+    run.origin = replace(run.origin, traceparent=None, delayed_until=0.0)
     if event == "released" and run.item is not None:
-        run.work, run.item = Work(steps, attempt=run.work.attempt), replace(run.item, released=True)
+        run.work = Work(steps, attempt=run.work.attempt)
+        run.item = replace(run.item, released=True)
         return
     # A cancelled run also keeps its unfinished steps, because an operator may need to complete or undo them manually.
     run.work = Work(steps if run.state == "cancelled" else {name: step for name, step in steps.items() if step.done})
@@ -441,7 +457,8 @@ def trim(run: StoredRun) -> None:
         return
     if len(steps) > STEPS_KEPT or size_of((run.args, [step.result for step in steps.values()])) > VALUES_KEPT_BYTES:
         kept = list(steps) if run.state == "cancelled" else list(steps)[:STEPS_KEPT]
-        run.args, run.trimmed = [], True
+        run.args = []
+        run.trimmed = True
         run.work = Work({name: replace(steps[name], result=None) for name in kept})
 
 
@@ -450,7 +467,10 @@ def reopen(run: StoredRun, now: float) -> None:
     loop = run.loop
     assert loop is not None
     assert run.finished
-    run.state, run.ended, run.error, run.work = "ready", None, None, Work()
+    run.state = "ready"
+    run.ended = None
+    run.error = None
+    run.work = Work()
     run.origin = replace(run.origin, bypassed_pause=None)
     furthest = loop.counted_through if loop.after is None or loop.has_counted(loop.after) else loop.after
     run.loop = replace(loop, after=None, rerun_at=round(now, 6), counted_through=furthest)
@@ -460,7 +480,8 @@ def summary(run: StoredRun) -> Summary:
     """Return the history entry for a finished run."""
     assert run.ended is not None
     assert run.state == "done" or run.state == "cancelled" or run.state == "failed"
-    execution, loop = run.execution, run.loop
+    execution = run.execution
+    loop = run.loop
     return Summary(
         run.id,
         run.state,
@@ -488,13 +509,16 @@ def without_owner(run: StoredRun) -> StoredRun:
 def progressed(run: StoredRun) -> None:
     """Record that a step has completed, or that a loop has started another item."""
     work = run.work
-    run.state, work.attempts, work.deaths = "running", 1, 0
+    run.state = "running"
+    work.attempts = 1
+    work.deaths = 0
     work.failing_since = work.no_slot_since = None
 
 
 def never_started(run: StoredRun) -> None:
     """Forget the first claim of a run, because its function was not called."""
-    run.work.attempt, run.execution = 0, Execution(token=run.execution.token)
+    run.work.attempt = 0
+    run.execution = Execution(token=run.execution.token)
 
 
 def call_begins(run: StoredRun) -> None:

@@ -64,7 +64,8 @@ class BackendAccess:
     def clocks(self) -> tuple[float, float]:
         """Return this machine's wall-clock time and the server's, as Unix timestamps."""
         backend = self.backend
-        wall, server = backend.loop.wall(), backend.server_wall()
+        wall = backend.loop.wall()
+        server = backend.server_wall()
         return wall, wall if server is None or abs(server - wall) <= SKEW_TOLERANCE_S else server
 
     def now(self) -> float:
@@ -223,7 +224,8 @@ class BackendAccess:
             yield page
             if len(page) < limit:
                 return
-            after, limit = page[-1][:3], min(4 * limit, TAKE_MAX)
+            after = page[-1][:3]
+            limit = min(4 * limit, TAKE_MAX)
 
     async def _get(self, key: str) -> Record | None:
         return await self._call(lambda backend, timeout_s: backend.read_record(key.encode(), timeout_s))

@@ -56,7 +56,8 @@ async def _read(storage: JobStorage) -> Usage:
         job = jobs[name]
         job.share += size.share
         if is_failing:
-            job.failing, job.failing_share = job.failing + size.records, job.failing_share + size.share
+            job.failing = job.failing + size.records
+            job.failing_share = job.failing_share + size.share
     usage = Usage(await storage.capacity_used(), jobs, read_at=storage.monotonic())
     usage.held = {
         name

@@ -43,7 +43,8 @@ def decode_run(key: str, record: Record) -> StoredRun:
     else:
         run = decode(StoredRun, key, record.value, record.version)
         note_first_revision(run)
-    run.job, run.key = keys.job_of(key), key
+    run.job = keys.job_of(key)
+    run.key = key
     return run
 
 

@@ -166,7 +166,8 @@ class JobStorage(BackendAccess):
         """Write a run together with its position. Raises VersionConflictError if it was modified since it was read."""
         now = self.now()
         run.updated = round(now, 3)
-        key, position = keys.key_of(run).encode(), queues.position_of(run, now if wake else -math.inf)
+        key = keys.key_of(run).encode()
+        position = queues.position_of(run, now if wake else -math.inf)
         value = encode_run(run, reserve=self.backend.limits_records)
         write = Write(key, value, None, run.revision, self._attached_text(message), position=position)
         run.revision = await self._save(write, persist)
@@ -182,7 +183,8 @@ class JobStorage(BackendAccess):
         cause: BaseException | None = None,
     ) -> None:
         """Apply a transition, save the run and log the change. Raises VersionConflictError like ``save``."""
-        interrupts, work = run.owner is not None and transition.state == "cancelled", run.work
+        interrupts = run.owner is not None and transition.state == "cancelled"
+        work = run.work
         states.apply(run, transition, self.now())
         if run.finished:
             run.ended = round(self.latest(), 3)
@@ -295,7 +297,8 @@ class JobStorage(BackendAccess):
         return {key.removeprefix(folder): record for key, record in found.items() if key != keys.INCIDENTS}
 
     async def write(self, job: str, record: Registration | Cursor | JobHistory | Swept | RetryPause) -> bool:
-        key, now = keys.FOLDERS[type(record)] + name_slot(job), self.now()
+        key = keys.FOLDERS[type(record)] + name_slot(job)
+        now = self.now()
         if written := await self._try_save(key, record):
             self.shared.last_writes[type(record)] = OwnWrite(key, record.revision, now)
         return written
@@ -342,7 +345,8 @@ class JobStorage(BackendAccess):
 
     async def refresh_controls(self, max_age_s: float = 0.0) -> None:
         """Reload the operator commands (pauses, answers, etc.) if the cache is stale or older than ``max_age_s``."""
-        shared, began = self.shared, self.monotonic()
+        shared = self.shared
+        began = self.monotonic()
         changes = shared.changes
         if began - shared.read_at < max_age_s and changes == shared.changes_seen:
             return
@@ -352,7 +356,9 @@ class JobStorage(BackendAccess):
         controls = readable(Control, records.items())
         if (began, changes) >= (shared.read_at, shared.changes_seen):
             shared.controls = {key.removeprefix(keys.CONTROL): control for key, control in controls.items()}
-            shared.incident_log, shared.read_at, shared.changes_seen = log, began, changes
+            shared.incident_log = log
+            shared.read_at = began
+            shared.changes_seen = changes
 
     def control(self, job: str) -> Control:
         """Return the cached operator commands for a job, such as pauses. The result must not be modified."""
@@ -430,7 +436,8 @@ class JobStorage(BackendAccess):
     async def _report_missing(self, write: OwnWrite) -> None:
         while True:
             # The read that missed the write may have been this process's first in a new epoch.
-            losses, log = await self.read_losses(), await self.read_incident_log()
+            losses = await self.read_losses()
+            log = await self.read_incident_log()
             known = incidents_of(losses, log)
             is_explained = write.at <= max(known.lost_until, known.answered_at)
             if is_explained or await self.write_incident_log(incidents.noticed(log, max(self.now(), write.at))):
@@ -478,7 +485,8 @@ class JobStorage(BackendAccess):
 
     async def advertise(self, worker: WorkerRecord) -> None:
         name = worker.lease.name
-        key, message = keys.worker_key(name), None if worker.revision else Message("joined", name)
+        key = keys.worker_key(name)
+        message = None if worker.revision else Message("joined", name)
         position = Position(queues.WORKERS, queues.ring_place(name))
         while not await self._try_save(key, worker, self._attached_text(message), position):
             found = await self._get(key)
@@ -492,7 +500,8 @@ class JobStorage(BackendAccess):
             # This only serves the health check, so a full store must not keep a worker from leaving.
             with contextlib.suppress(CoordinationError):
                 while True:
-                    history, now = await self.read(JobHistory, job) or JobHistory(), round(self.now(), 3)
+                    history = await self.read(JobHistory, job) or JobHistory()
+                    now = round(self.now(), 3)
                     is_forgotten = not history.revision and await self.read(Registration, job) is None
                     is_current = abs(now - history.worker_left) < DEPARTURE_RESOLUTION_S
                     if is_forgotten or is_current or await self.write(job, replace(history, worker_left=now)):

@@ -51,7 +51,8 @@ async def open_runs(
         return queues.of_state(state, job, kind) if job else f"{queues.OPEN}{state}/"
 
     # A page that is not full holds every open run, as of one moment.
-    entries, unread = await storage.index_page(queues.OPEN, ("", 0, ""), TAKE_MAX), Counter[str]()
+    entries = await storage.index_page(queues.OPEN, ("", 0, ""), TAKE_MAX)
+    unread = Counter[str]()
     if len(entries) == TAKE_MAX:
         entries, unread = await _read_queues(storage, is_wanted, prefix_of, limit)
     runs = list(readable_runs(((each.key, each.record) for each in entries if is_wanted(each.queue)), problems))

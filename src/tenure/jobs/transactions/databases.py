@@ -385,7 +385,9 @@ async def on_django_thread(function: Callable[[], T], *, is_async: bool) -> T:
 
 class DjangoDatabase(Database):
     def __init__(self, alias: str, dialect: Dialect, *, is_async: bool) -> None:
-        self.identity, self.dialect, self.is_async = alias, dialect, is_async
+        self.identity = alias
+        self.dialect = dialect
+        self.is_async = is_async
 
     async def call(self, function: Callable[[Any], T]) -> T:
         """Call ``function`` with the Django connection of the current thread or task."""

@@ -76,7 +76,8 @@ async def reaches_store(storage: JobStorage, database: Database) -> bool:
 
     The query is written so that it cannot raise an SQL error, which would abort the application's transaction.
     """
-    outbox, shared = storage.backend.outbox, storage.shared
+    outbox = storage.backend.outbox
+    shared = storage.shared
     if outbox is None or database.dialect != "postgresql":
         return False
     # Query the store first, because it creates its tables on first use.
@@ -107,7 +108,9 @@ class _Deferred:
     """A Django ``on_commit`` callback that submits runs, at most once."""
 
     def __init__(self, storage: JobStorage, runs: Sequence[StoredRun], add: Add) -> None:
-        self._storage, self._runs, self._add = JobStorage(storage.coordinator.blocking), runs, add
+        self._storage = JobStorage(storage.coordinator.blocking)
+        self._runs = runs
+        self._add = add
         self.called = False
         self._error: Exception | None = None
         # The number of earlier submissions in the transaction, which all precede the application's callbacks.
@@ -217,7 +220,8 @@ class OutboxMover:
 
         Each pass starts from the lowest id, because rows can commit out of order.
         """
-        outbox, after = self._storage.backend.outbox, 0
+        outbox = self._storage.backend.outbox
+        after = 0
         while outbox is not None:
             if stops_at(rows := await self._storage.call_outbox(partial(outbox.rows, after, PAGE))):
                 return False
@@ -254,5 +258,6 @@ def _run_of(row: OutboxRow) -> StoredRun | None:
         run = decode(StoredRun, f"tenure_outbox {row.id}", row.value)
     except Unreadable:
         return None
-    run.job, run.origin.outbox_written = row.job, row.written
+    run.job = row.job
+    run.origin.outbox_written = row.written
     return run

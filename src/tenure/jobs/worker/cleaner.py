@@ -21,8 +21,10 @@ class Cleaner:
     """Runs the history updates and the sweeps of ``jobs``, one job at a time."""
 
     def __init__(self, services: Services, jobs: Sequence[ServedJob]) -> None:
-        self._storage, self._jobs = services.storage, jobs
-        self._historian, self.sweeper = services.add(self._record_history), services.add(self._sweep)
+        self._storage = services.storage
+        self._jobs = jobs
+        self._historian = services.add(self._record_history)
+        self.sweeper = services.add(self._sweep)
         self._check_capacity_at = 0.0
 
     def attempt_ended(self, job: Definition) -> None:
@@ -51,7 +53,8 @@ class Cleaner:
         return max(0.0, min([CHECK_S, *(served.sweep_at - storage.earliest() for served in self._jobs)]))
 
     async def _sweep_one(self, served: ServedJob) -> None:
-        job, storage = served.job, self._storage
+        job = served.job
+        storage = self._storage
         served.sweep_at = storage.earliest() + min(sweep.interval(job), SWEEP_RETRY_S)
         try:
             await sweep.sweep_if_due(job, storage)

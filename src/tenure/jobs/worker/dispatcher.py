@@ -37,7 +37,8 @@ _dispatchers: Final[WeakKeyDictionary[Backend, dict[float, JobDispatcher]]] = We
 
 def serve(served: ServedJob) -> None:
     """Add a job to its dispatcher, creating one if needed. This is thread-safe and returns immediately."""
-    coordinator, lease_time = served.job.storage.coordinator.aio, served.job.lease_time
+    coordinator = served.job.storage.coordinator.aio
+    lease_time = served.job.lease_time
     backend = coordinator._backend
 
     def add() -> None:
@@ -63,15 +64,19 @@ class JobDispatcher:
     """Implements ``Host`` for a set of jobs. Must only be used on the I/O thread."""
 
     def __init__(self, coordinator: AsyncBaseCoordinator, lease_time: float) -> None:
-        self.storage, self.backend = JobStorage(coordinator), coordinator._backend
-        self._coordinator, self._lease_time = coordinator, lease_time
+        self.storage = JobStorage(coordinator)
+        self.backend = coordinator._backend
+        self._coordinator = coordinator
+        self._lease_time = lease_time
         self._served: list[ServedJob] = []
         self._leaving: list[ServedJob] = []
         self._checks_registrations = False
         self._rescue_at = 0.0
         services = self._services = Services(self.storage, lease_time, self._name)
-        self._keeper, self._poller = services.add(self._keep_up), services.add(self._poll)
-        self._watcher, self._mover = services.add(self._watch_messages), services.add(self._move_outbox)
+        self._keeper = services.add(self._keep_up)
+        self._poller = services.add(self._poll)
+        self._watcher = services.add(self._watch_messages)
+        self._mover = services.add(self._move_outbox)
         self._membership = WorkerMembership(self.storage, lease_time, self._served, self._wake, self._attempt_ended)
         self._rescuer = Rescuer(services, lambda: self.worker, self._checks_running_runs)
         self._ring = Ring(services, lease_time, self._rescuer.died, self._record_lost)
@@ -131,7 +136,8 @@ class JobDispatcher:
 
     async def _remove_leaving(self) -> None:
         """Remove the jobs that have stopped. An error is ignored, because the backend may never come back."""
-        is_last, leaving = not self._served, list(self._leaving)
+        is_last = not self._served
+        leaving = list(self._leaving)
         if is_last:
             self._detach()
         with contextlib.suppress(CoordinationError):
@@ -242,7 +248,8 @@ class JobDispatcher:
             return math.inf
         membership = self._membership
         notified = self.backend.receives_remote_messages() or not self.backend.carries_messages
-        worker, poll_s = self.worker or await membership.join(), self._poll_s(notified=notified)
+        worker = self.worker or await membership.join()
+        poll_s = self._poll_s(notified=notified)
         membership.check_clocks()
         await self._refresh_controls(worker, poll_s, notified=notified)
         await capacity.recheck(self.storage)

@@ -23,7 +23,8 @@ class InlineWorker:
     """Executes one job's due runs on demand. ``attempts`` increases whenever it has made an attempt."""
 
     def __init__(self, job: Definition) -> None:
-        self._job, self._storage = job, job.io
+        self._job = job
+        self._storage = job.io
         self.attempts = 0
         self._worker: Worker | None = None
         self._advertised: str | None = None
@@ -37,10 +38,12 @@ class InlineWorker:
         await direct.call(self._job, lambda runner: self._join())
 
     async def _join(self) -> Worker:
-        job, storage = self._job, self._storage
+        job = self._job
+        storage = self._storage
         if not self._registered:
             await register(job, storage, first=True)
-            self._registered, self._sweep_at = True, await sweep.next_sweep_at(job, storage)
+            self._registered = True
+            self._sweep_at = await sweep.next_sweep_at(job, storage)
         if self._worker is None or self._worker.lease.confidence == "lost":
             self.stop()
             # Use the longest lease time, so that few renewals are needed when a test advances the clock.
@@ -69,7 +72,8 @@ class InlineWorker:
             raise
 
     async def _work(self, runner: Runner) -> float:
-        job, storage = self._job, self._storage
+        job = self._job
+        storage = self._storage
         while (next_at := await self._once(await self._join(), runner)) is None:
             self.attempts += 1
         await storage.record_history(job.name)
@@ -80,7 +84,9 @@ class InlineWorker:
 
     async def _once(self, worker: Worker, runner: Runner) -> float | None:
         """Start whatever is due first. Return None if a run has changed, or else the next due time."""
-        job, storage, next_at = self._job, self._storage, math.inf
+        job = self._job
+        storage = self._storage
+        next_at = math.inf
         if job.stopping.is_set():
             return next_at
         await storage.refresh_controls()

@@ -54,11 +54,16 @@ class WorkerMembership:
         lost: Callable[[], object],
         ended: Callable[[Claim], object],
     ) -> None:
-        self._storage, self._lease_time, self._jobs, self._lost, self._ended = storage, lease_time, jobs, lost, ended
+        self._storage = storage
+        self._lease_time = lease_time
+        self._jobs = jobs
+        self._lost = lost
+        self._ended = ended
         self._worker: Worker | None = None
         self.record: WorkerRecord | None = None
         self._losses: object = ()
-        self._last_wall, self._skewed = 0.0, False
+        self._last_wall = 0.0
+        self._skewed = False
 
     @property
     def worker(self) -> Worker | None:
@@ -120,7 +125,8 @@ class WorkerMembership:
                 if served.schedule is not None:
                     served.schedule.clock_went_back()
                     served.dispatch()
-        self._skewed, self._last_wall = skewed, min(wall, server)
+        self._skewed = skewed
+        self._last_wall = min(wall, server)
 
     async def check_registrations(self) -> None:
         """Notice the jobs whose stored registration shows the definition of a worker that has left."""
@@ -137,7 +143,9 @@ class WorkerMembership:
         return [served for served in waiting if served.registered]
 
     async def _register(self, served: ServedJob) -> None:
-        job, storage, first = served.job, self._storage, served.registered is None
+        job = served.job
+        storage = self._storage
+        first = served.registered is None
         try:
             await register(job, storage, first=first)
             served.sweep_at = await sweep.next_sweep_at(job, storage)

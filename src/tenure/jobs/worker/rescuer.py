@@ -36,8 +36,11 @@ class Rescuer:
     def __init__(
         self, services: Services, worker: Callable[[], Worker | None], is_responsible: Callable[[], bool]
     ) -> None:
-        self._storage, self._worker, self._is_responsible = services.storage, worker, is_responsible
-        self._checker, self._clearer = services.add(self._check), services.add(self._clear_all)
+        self._storage = services.storage
+        self._worker = worker
+        self._is_responsible = is_responsible
+        self._checker = services.add(self._check)
+        self._clearer = services.add(self._clear_all)
         self._waker = services.add(self._wake_resolved)
         self._unsettled: dict[Claim, float] = {}
 

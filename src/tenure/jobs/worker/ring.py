@@ -33,10 +33,15 @@ class Ring:
         died: Callable[[str], Awaitable[object]],
         forgotten: Callable[[], object],
     ) -> None:
-        self._storage, self._lease_time, self._died, self._forgotten = services.storage, lease_time, died, forgotten
+        self._storage = services.storage
+        self._lease_time = lease_time
+        self._died = died
+        self._forgotten = forgotten
         self._own = self._next = ""
-        self._place, self._length = 0, queues.RING_SIZE
-        self.refresher, self._watcher = services.add(self._refresh), services.add(self._watch)
+        self._place = 0
+        self._length = queues.RING_SIZE
+        self.refresher = services.add(self._refresh)
+        self._watcher = services.add(self._watch)
 
     def is_responsible(self, duty: str) -> bool:
         return self._distance(duty) < self._length
@@ -46,7 +51,8 @@ class Ring:
 
     def enter(self, name: str) -> None:
         """Take a place in the ring. The worker's record must have been written."""
-        self._own, self._place = name, queues.ring_place(name)
+        self._own = name
+        self._place = queues.ring_place(name)
         self.refresher.request()
 
     def joined(self, name: str) -> None:
@@ -54,7 +60,8 @@ class Ring:
             self.refresher.request()
 
     async def _refresh(self) -> float:
-        storage, own = self._storage, self._own
+        storage = self._storage
+        own = self._own
         if not own:
             return math.inf
         found = await storage.index_page(queues.WORKERS, (queues.WORKERS, self._place, ""), 2)
@@ -74,7 +81,8 @@ class Ring:
         return REFRESH_S
 
     async def _watch(self) -> float:
-        storage, name = self._storage, self._next
+        storage = self._storage
+        name = self._next
         # With the lease time of this worker's own lease, the Raft backend can renew both in one request.
         if not name or (lease := await storage.acquire(name, self._lease_time, WATCH_S)) is None:
             return 0.0 if name else math.inf

@@ -28,7 +28,10 @@ class ScheduleTimer:
     """
 
     def __init__(self, job: Definition, plan: Plan, is_responsible: Callable[[str], bool]) -> None:
-        self._job, self._plan, self._storage, self._is_responsible = job, plan, job.io, is_responsible
+        self._job = job
+        self._plan = plan
+        self._storage = job.io
+        self._is_responsible = is_responsible
         self.at = self._pause_s = 0.0
         self.blocked = self._went_last = False
         self.waiting_since_ms = ms_of(self._storage.earliest())
@@ -48,19 +51,24 @@ class ScheduleTimer:
         self._went_last = False
 
     def begin(self) -> None:
-        self.at, self._began, self._went_last = math.inf, self._storage.monotonic(), True
+        self.at = math.inf
+        self._began = self._storage.monotonic()
+        self._went_last = True
 
     def reconsider(self) -> None:
         self._pause_s = 0.0
         self.at = min(self.at, self._storage.earliest() + self._stagger_s(0))
 
     def clock_went_back(self) -> None:
-        self.at, self.waiting_since_ms = 0.0, ms_of(self._storage.earliest())
+        self.at = 0.0
+        self.waiting_since_ms = ms_of(self._storage.earliest())
 
     def ended(self, result: Tick | None) -> None:
         """Set the time of the next check. ``result`` is None after an error."""
-        plan, storage = self._plan, self._storage
-        now, kind = storage.earliest(), None if result is None else result.outcome.kind
+        plan = self._plan
+        storage = self._storage
+        now = storage.earliest()
+        kind = None if result is None else result.outcome.kind
         self.blocked = kind == "blocked"
         if kind == "attempted":
             ended = storage.monotonic()

@@ -54,7 +54,8 @@ class ServedJob:
     host: Host
 
     def __init__(self, job: Definition, runner: Runner) -> None:
-        self.job, self.runner = job, runner
+        self.job = job
+        self.runner = runner
         self._loop = job.io.backend.loop
         self.idle: concurrent.futures.Future[None] = concurrent.futures.Future()
         self.gone: concurrent.futures.Future[None] = concurrent.futures.Future()
@@ -196,7 +197,8 @@ class ServedJob:
             feed.ask_at = min(feed.ask_at, self._loop.clock() + PAUSE_MAX_S)
 
     def _turn_ended(self, feed: Feed, outcome: Disposition | None) -> None:
-        now, kind = self._loop.clock(), None if outcome is None else outcome.kind
+        now = self._loop.clock()
+        kind = None if outcome is None else outcome.kind
         feed.blocked = kind == "blocked"
         if not feed.blocked and self.schedule is not None:
             self.schedule.queue_went()

@@ -28,7 +28,8 @@ def spawn(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
 def log_retry(storage: JobStorage, name: str, error: BaseException) -> None:
     if storage.coordinator.closed:
         return
-    retry_logged_at, now = storage.shared.retry_logged_at, storage.monotonic()
+    retry_logged_at = storage.shared.retry_logged_at
+    now = storage.monotonic()
     if now - retry_logged_at.get(name, -math.inf) >= RETRY_LOG_INTERVAL_S:
         retry_logged_at[name] = now
         log.warning(
@@ -40,7 +41,8 @@ class Services:
     """Creates the services of one worker, and stops them together. ``name`` describes the worker in the log."""
 
     def __init__(self, storage: JobStorage, lease_time: float, name: Callable[[], str]) -> None:
-        self.storage, self.name = storage, name
+        self.storage = storage
+        self.name = name
         self.retry_s = min(RETRY_S, lease_time / 10)
         self.stopped = False
         self._all: list[Service] = []
@@ -59,7 +61,8 @@ class Service:
     """Calls ``work``, never concurrently, and again after the seconds that it returns or soon after an error."""
 
     def __init__(self, services: Services, work: Callable[[], Awaitable[float]]) -> None:
-        self._services, self._work = services, work
+        self._services = services
+        self._work = work
         self._loop = services.storage.backend.loop
         self._due = math.inf
         self._timer: Timer | None = None
@@ -89,7 +92,9 @@ class Service:
                 self._begin()
 
     def _begin(self) -> None:
-        self._timer, self._due, self._task = None, math.inf, spawn(self._run())
+        self._timer = None
+        self._due = math.inf
+        self._task = spawn(self._run())
 
     async def _run(self) -> None:
         services = self._services

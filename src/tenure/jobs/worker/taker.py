@@ -46,7 +46,10 @@ class Feed:
     def __init__(
         self, job: Definition, kind: queues.RunKind, free: Callable[[], int | None], answered: Callable[[], object]
     ) -> None:
-        self.job, self.kind, self._free, self._answered = job, kind, free, answered
+        self.job = job
+        self.kind = kind
+        self._free = free
+        self._answered = answered
         self.name = queues.waiting_list(job.name, kind)
         self.needs_lease = kind == "item" or bool(job.resources)
         self.ask_at = 0.0
@@ -59,7 +62,8 @@ class Feed:
 
     def nudge(self) -> None:
         """Ask as soon as there is room, because the worker was woken or a poll is due."""
-        self.ask_at, self._by_timer = 0.0, False
+        self.ask_at = 0.0
+        self._by_timer = False
 
     def reset(self) -> None:
         self.blocked = False
@@ -73,7 +77,8 @@ class Feed:
 
     def begin_turn(self) -> None:
         """Ask nothing until ``reset`` or ``back_off`` is called."""
-        self.is_due, self._resume_at = False, math.inf
+        self.is_due = False
+        self._resume_at = math.inf
 
     def next_at(self, now: float) -> float:
         """Return when ``want`` may next have something to ask without another event."""
@@ -82,16 +87,19 @@ class Feed:
         return min(expiry, ask_at if ask_at > now else math.inf)
 
     def want(self, now: float) -> Want | None:
-        free, due = self._free(), self.job.due_queues(self.kind)
+        free = self._free()
+        due = self.job.due_queues(self.kind)
         if self._reserved and self._reserved_until <= now:
             # Let another worker have these runs.
             self._reserved.clear()
-            self.listed, self.ask_at = True, 0.0
+            self.listed = True
+            self.ask_at = 0.0
         if now < max(self.ask_at, self._resume_at):
             return None
         if free is None or not due or (limit := self._room(free, now)) is None:
             return self.leave()
-        self.listed, self.ask_at = True, math.inf
+        self.listed = True
+        self.ask_at = math.inf
         return Want(self.name, due, self.job.version, limit)
 
     def _room(self, free: int, now: float) -> int | None:
@@ -134,7 +142,8 @@ class Feed:
         elif self.ask_at == math.inf and (found or not self._by_timer or is_responsible):
             # A worker that came too late for one delayed run leaves the next to the worker that got it. Otherwise, all
             # idle workers would ask for each of them.
-            self.ask_at, self._by_timer = now + taken.next_in_s, True
+            self.ask_at = now + taken.next_in_s
+            self._by_timer = True
 
     def pop(self, now: float) -> tuple[str, Record] | None:
         if not self._reserved:
@@ -157,8 +166,10 @@ class Taker:
         is_responsible: Callable[[str], bool],
         outbox: Callable[[], object],
     ) -> None:
-        self._storage, self._is_responsible = services.storage, is_responsible
-        self._outbox, self._joins_outbox = outbox, False
+        self._storage = services.storage
+        self._is_responsible = is_responsible
+        self._outbox = outbox
+        self._joins_outbox = False
         self.feeds: list[Feed] = []
         # The feeds that may have something to ask, so that a busy job does not pay for a hundred idle ones.
         self._active: dict[Feed, None] = {}

@@ -60,7 +60,8 @@ class HttpServers:
 
     def request(self, method: str, path: str, body: object, headers: Mapping[str, str], timeout: float) -> Reply:
         """Send a request. Raise ``Unavailable`` if a connection could not be opened."""
-        index, failed = self._current, True
+        index = self._current
+        failed = True
         try:
             with self._pools.lend(timeout) as pool:
                 response = pool.urlopen(

@@ -85,7 +85,8 @@ class RedisServers:
         parts = urlsplit(url)
         credentials, at, hosts = parts.netloc.rpartition("@")
         scheme, _, variant = parts.scheme.replace("valkey", "redis").partition("+")
-        self.service, database = "", parts.path.strip("/")
+        self.service = ""
+        database = parts.path.strip("/")
         if variant == "sentinel":
             self.service, _, database = database.partition("/")
         if variant != ("sentinel" if self.service else "") or not (database or "0").isdecimal():
@@ -118,7 +119,8 @@ class RedisServers:
 
     def connect(self, timeout: float) -> Any:
         """Open a connection to the primary. After a failure, the next call tries the next host of the URL."""
-        seed, each_s = self._seeds[0], timeout_per_host(timeout, len(self._seeds))
+        seed = self._seeds[0]
+        each_s = timeout_per_host(timeout, len(self._seeds))
         try:
             address = self.primary or (self._query_sentinel(seed, each_s).primary if self.service else seed)
             connection = self._dial(address, each_s)

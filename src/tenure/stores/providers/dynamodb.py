@@ -60,7 +60,8 @@ class DynamodbStore(Store):
                 "the URL must have the form dynamodb://TABLE",
                 "credentials are taken from the standard AWS environment variables, configuration files or IAM roles",
             )
-        self._table, self._options = found.hosts, found.options
+        self._table = found.hosts
+        self._options = found.options
         self._client: Any = None
         self._credentials: Any = None
 
@@ -143,7 +144,8 @@ class DynamodbStore(Store):
         if version is not None:
             condition = {"ConditionExpression": "version = :old", "ExpressionAttributeValues": {":old": {"S": version}}}
         if new is None:
-            item, reply = None, self._request("delete_item", _CONDITION_FAILED, Key=self._key(key), **condition)
+            item = None
+            reply = self._request("delete_item", _CONDITION_FAILED, Key=self._key(key), **condition)
         else:
             item = {**self._key(key), "version": {"S": new.id}, "document": {"S": new.value.decode()}}
             reply = self._request("put_item", _CONDITION_FAILED, Item=item, **condition)

@@ -88,7 +88,8 @@ class KubernetesStore(Store):
                 "the URL must have the form kubernetes:// or kubernetes://NAMESPACE",
                 "the API server and credentials are taken from the pod's service account or from a kubeconfig file",
             )
-        self._kubernetes_namespace, self._options = found.hosts, found.options
+        self._kubernetes_namespace = found.hosts
+        self._options = found.options
         self._configuration: Any = None
         self._server: HttpServers | None = None
         self._leases = ""
@@ -151,7 +152,8 @@ class KubernetesStore(Store):
         # ``auth_settings`` also reloads the token if it has been rotated, which may run a credential plugin.
         settings = call_user_code(self._configuration.auth_settings)
         headers = {each["key"]: each["value"] for each in settings.values() if each["value"]}
-        operation, until = method + path[:1], time.monotonic() + timeout
+        operation = method + path[:1]
+        until = time.monotonic() + timeout
         reply = self._server.request(method, self._leases + path, body, headers, timeout)
         if reply.status in (401, 403) and operation not in self._allowed:
             # An API server rejects all accounts while it is starting, so a rejection is only final once the server

@@ -82,7 +82,8 @@ class MemoryStore(Store):
             return {key: self.read(key, timeout) for key in keys}, None
 
     def take(self, wants: Sequence[Want], timeout: float) -> list[Reserved]:
-        table, answers = self._table, []
+        table = self._table
+        answers = []
         with table.lock:
             now = time.monotonic()
             for want in wants:

@@ -22,7 +22,8 @@ with extra("mongodb"):
 PAGE: Final = 250
 # PyMongo cannot close idle connections on demand, so instead of implementing ``trim``, the adapter lets them time out.
 IDLE_MS = 10_000
-_UNAUTHORIZED, _WRONG_PASSWORD = 13, 18
+_UNAUTHORIZED = 13
+_WRONG_PASSWORD = 18
 
 
 class MongodbStore(Store):

@@ -51,7 +51,10 @@ _HEADS: Final = f"""(SELECT queue, queue_time, name, version FROM {_QUEUES} AND 
 _SESSION: Final = "SET SESSION innodb_lock_wait_timeout = 5, lock_wait_timeout = 5"
 _MODES: Final = ("DISABLED", "PREFERRED", "REQUIRED", "VERIFY_CA", "VERIFY_IDENTITY")
 _TLS: Final = ("ssl-mode", "ssl-ca", "ssl-cert", "ssl-key")
-_DUPLICATE, _NO_TABLE, _NO_DATABASE, _WRONG_PASSWORD = 1062, 1146, 1049, (1045, 1698)
+_DUPLICATE = 1062
+_NO_TABLE = 1146
+_NO_DATABASE = 1049
+_WRONG_PASSWORD = (1045, 1698)
 _NO_COLUMN: Final = 1054
 _FORBIDDEN: Final = (1044, 1142, 1143)
 
@@ -100,7 +103,8 @@ class MysqlStore(Store):
         try:
             yield
         except pymysql.MySQLError as error:
-            code, text = error.args[0], str(error.args[-1])
+            code = error.args[0]
+            text = str(error.args[-1])
             if code in _WRONG_PASSWORD:
                 raise AuthenticationError(text, "check the user and the password in the URL") from None
             if code == _NO_DATABASE:
@@ -254,7 +258,8 @@ class MysqlStore(Store):
         chosen, next_in_s = first_due(want, heads)
         if not chosen:
             return Reserved({}, next_in_s)
-        table, rows = "tenure_documents FORCE INDEX (PRIMARY)", "namespace = %s AND name IN %s AND version IN %s"
+        table = "tenure_documents FORCE INDEX (PRIMARY)"
+        rows = "namespace = %s AND name IN %s AND version IN %s"
         values = (self.namespace, [each.key for each in chosen], [heads[each].decode() for each in chosen], now)
         cursor.execute(f"UPDATE {table} SET reserved = %s WHERE {rows} AND {_FREE}", (now, *values))
         cursor.execute(

@@ -55,7 +55,8 @@ def _encoded(request: Read | Swap) -> bytes:
     key, version, new = request
     if new is None:
         return f"{key} {version}   ".encode()
-    place, wakes = "", ""
+    place = ""
+    wakes = ""
     if new.position is not None:
         queue, at, level, wakes = new.position
         place = f"\1{queue} {at:016} {level}\1"
@@ -90,7 +91,8 @@ def _memory_used(info: str) -> float:
 
 
 def _promises(info: str) -> Promises:
-    settings, warnings = _settings(info), []
+    settings = _settings(info)
+    warnings = []
     if settings.get("maxmemory", "0") != "0" and settings.get("maxmemory_policy", "").startswith("allkeys"):
         warnings.append(
             "Eviction can delete all leases and records. Set maxmemory-policy to noeviction, or to a volatile- policy"
@@ -121,7 +123,8 @@ class RedisStore(Store):
         self._expire_waiters_at = 0.0
         # With Sentinel, the script refuses to run until the client has verified the current replication topology.
         self._unconfirmed = b"" if self._servers.service else _ANY_TOPOLOGY
-        self._topology, self._confirmed_at = self._unconfirmed, 0.0
+        self._topology = self._unconfirmed
+        self._confirmed_at = 0.0
         self._connections: Connections[Any] = Connections(self._servers.connect, lambda each: each.disconnect())
 
     def open(self, timeout: float) -> Promises:
@@ -187,7 +190,8 @@ class RedisStore(Store):
         if expire := time.monotonic() >= self._expire_waiters_at:
             self._expire_waiters_at = time.monotonic() + WAITING_S
         epoch, now, reply = self._script(timeout, b"take", self._client, b"%d" % expire, *map(_encoded_want, wants))
-        parts, answers = iter(reply), []
+        parts = iter(reply)
+        answers = []
         for header in parts:
             count, gap = header.split()
             documents = _documents(itertools.islice(parts, int(count)), now, epoch)
@@ -195,7 +199,8 @@ class RedisStore(Store):
         return answers
 
     def indexed(self, prefix: str, after: tuple[str, int, str], limit: int, timeout: float) -> list[Listed]:
-        first, last = "(#q {} {:016} {}!".format(*after), f"(#q {prefix}~"
+        first = "(#q {} {:016} {}!".format(*after)
+        last = f"(#q {prefix}~"
         epoch, now, parts = self._script(timeout, b"indexed", first.encode(), last.encode(), b"%d" % limit)
         found = _documents(parts[1::2], now, epoch)
         entries = (entry.decode().split() for entry in parts[::2])
@@ -214,13 +219,15 @@ class RedisStore(Store):
             stack.callback(connection.disconnect)
             execute(connection, LISTENER_PING_S, b"SUBSCRIBE", self._key, self._key + b":" + self._client)
             woken("", "")
-            quiet_since, pinged = time.monotonic(), False
+            quiet_since = time.monotonic()
+            pinged = False
             while not self._connections.closed:
                 if self._servers.primary not in (None, address_of(connection)):
                     raise Unavailable("the primary has changed")
                 if connection.can_read(0.25):
                     kind, *_, message = connection.read_response()
-                    quiet_since, pinged = time.monotonic(), False
+                    quiet_since = time.monotonic()
+                    pinged = False
                     if kind == b"message":
                         key, _, wake = message.decode().partition(" ")
                         woken(key, wake)
@@ -228,7 +235,8 @@ class RedisStore(Store):
                     if pinged:
                         raise TimeoutError("timed out waiting for a reply to PING")
                     send(connection, b"PING")
-                    quiet_since, pinged = time.monotonic(), True
+                    quiet_since = time.monotonic()
+                    pinged = True
 
     def trim(self) -> None:
         self._connections.trim()
@@ -278,7 +286,8 @@ class RedisStore(Store):
                 except redis.exceptions.AskError as error:
                     # The slot is being migrated, and the redirection is valid for this command only.
                     target = (error.host or connection.host, error.port)
-                    connection, asking = stack.enter_context(self._servers.visit(target, time_left(deadline))), True
+                    connection = stack.enter_context(self._servers.visit(target, time_left(deadline)))
+                    asking = True
                 except redis.ResponseError as error:
                     if not str(error).startswith(_UNCONFIRMED):
                         raise
@@ -290,7 +299,8 @@ class RedisStore(Store):
         if config_epoch is None:
             self._topology = self._unconfirmed
             raise _Redirected
-        self._topology, self._confirmed_at = config_epoch + b" " + topology, time.monotonic()
+        self._topology = config_epoch + b" " + topology
+        self._confirmed_at = time.monotonic()
 
     def _translate_error(self, error: Exception) -> Exception:
         message = str(error)

@@ -43,7 +43,8 @@ def register(
     def edit(draft: Draft[NameBody]) -> bool:
         body = draft.body
         rules.names.prune(body)
-        found, now = find(body, node), documents.time_in(body)
+        found = find(body, node)
+        now = documents.time_in(body)
         if found is None:
             check_room(draft, GROWTH_MAX_BYTES)
             stamp = documents.stamp(ttl_s)

@@ -119,7 +119,10 @@ class _Edit(QueuedEdit):
         self.pause_max_s = pause_max_s
 
     def finish(self, result: Changed[Any, Any], error: Exception | None) -> None:
-        self.result, self.error, self.done, self.combiner = result, error, True, None
+        self.result = result
+        self.error = error
+        self.done = True
+        self.combiner = None
         if self.on_done is not None:
             self.on_done()
 
@@ -135,7 +138,8 @@ class _Outcome(NamedTuple):
 
 def _apply(edits: list[_Edit], body: B, seen: Seen) -> tuple[Draft[B], list[_Outcome]]:
     """Apply the edits in order. The returned draft has ``force`` set if it needs to be written."""
-    combined, outcomes = Draft(body, seen, durable=False), []
+    combined = Draft(body, seen, durable=False)
+    outcomes = []
     for edit in edits:
         draft = Draft(copy(combined.body), seen)
         try:
@@ -144,7 +148,8 @@ def _apply(edits: list[_Edit], body: B, seen: Seen) -> tuple[Draft[B], list[_Out
             outcomes.append(_Outcome(None, error, False, False))
             continue
         if writes := draft.force or draft.body != combined.body:
-            combined.body, combined.force = draft.body, True
+            combined.body = draft.body
+            combined.force = True
             combined.durable |= draft.durable
             combined.fences += draft.fences
             if draft.wake and combined.wake != WAKE_ALL:
@@ -269,7 +274,8 @@ class Documents:
         if seen.now is not None and sent >= self._read_at:
             # Treat the clock reading as being as old as the request. The process may have been paused since it sent the
             # request, and treating a stale reading as fresh would produce fencing tokens that are too low.
-            self._offset_min, self._offset_max = seen.now - self.clock(), seen.now + self._clock_step - sent
+            self._offset_min = seen.now - self.clock()
+            self._offset_max = seen.now + self._clock_step - sent
             self._read_at = sent
             before = self.wall() - self.clock() if self._estimated_offset is None else self._estimated_offset
             self._estimated_offset = min(max(before, self._offset_min), self._offset_max)
@@ -315,7 +321,8 @@ class Documents:
         """Build the conditional write that replaces the draft's original document with the edited one."""
         body = draft.body
         body.streak = min(body.streak + 1, BUSY_STREAK) if self._just_written(body) else 0
-        body.at, body.wall = self.time_in(body), round(self.wall(), 3)
+        body.at = self.time_in(body)
+        body.wall = round(self.wall(), 3)
         write_id = self.new_id()
         value = encode(body, write_id)
         if len(value) > min(DOCUMENT_MAX_BYTES, max(grow_to, len(draft.seen.value or b"") + _RENEWALS_ADD_BYTES)):
@@ -323,9 +330,12 @@ class Documents:
                 f"the document {key!r} would exceed the limit of {DOCUMENT_MAX_BYTES} bytes",
                 "use less metadata, or split the group over several names",
             )
-        token, holder, position = 0, "", None
+        token = 0
+        holder = ""
+        position = None
         if isinstance(body, NameBody):
-            token, holder = body.token, next((each.node for each in body.holders if not each.ended), "")
+            token = body.token
+            holder = next((each.node for each in body.holders if not each.ended), "")
         elif isinstance(body, RecordBody) and body.position is not None:
             position = Position(*body.position, draft.wakes)
         elif isinstance(body, RecordBody) and body.value is None and not body.keep:
@@ -395,10 +405,13 @@ class Documents:
         own_edit = edits[0]
         seen, cached = self._cache.pop(key, None) or (Seen(None, None, None, self.epoch or ""), None)
         before = cached if isinstance(cached, kind) else None
-        race, fresh = Race(min([each.pause_max_s for each in edits])), False
+        race = Race(min([each.pause_max_s for each in edits]))
+        fresh = False
         while edits := [each for each in edits if each.combiner is own_edit and not each.done]:
             if self.reading_age() > CLOCK_READING_MAX_AGE_S:
-                seen, before, fresh = (yield from self.read(key)), None, True
+                seen = yield from self.read(key)
+                before = None
+                fresh = True
                 continue
             began = self.clock()
             before = before or decode(kind, key, seen.value)
@@ -440,7 +453,9 @@ class Documents:
                 late = self._claim_edits(key, own_edit, COMBINED_MAX - len(edits))
             edits += late
             race.pause_max_s = min([race.pause_max_s, *(each.pause_max_s for each in late)])
-            seen, before, fresh = seen._replace(blocked=False) if seen.blocked else seen, None, not late
+            seen = seen._replace(blocked=False) if seen.blocked else seen
+            before = None
+            fresh = not late
 
     def _send(self, swap: Swap, race: Race, writers: list[_Edit]) -> Rule[tuple[bool, Seen]]:
         """Send a conditional write, and keep it in ``_unanswered`` until a response arrives."""
@@ -470,12 +485,14 @@ class Documents:
         """
         if body.streak < BUSY_STREAK or race.pause_max_s <= 0 or not self._just_written(body):
             return False
-        now, tick = self.clock(), self.approximate_time() // TICK_S * TICK_S
+        now = self.clock()
+        tick = self.approximate_time() // TICK_S * TICK_S
         checked, pause_until = self._checked.get(key, (None, 0.0))
         if race.starving(now):
             return False
         if now < pause_until:
-            pause_s, race.pause_max_s = min(pause_until - now, race.pause_max_s), 0.0
+            pause_s = min(pause_until - now, race.pause_max_s)
+            race.pause_max_s = 0.0
             yield Sleep(pause_s, keeps_turn=True)
             race.losses = 0
         elif checked != tick and not race.checked:
@@ -491,7 +508,8 @@ class Documents:
         if sent < race.priority_until or not race.starving(sent):
             answer = yield from self.swap(swap)
         else:
-            key, duration_s = PRIORITY + swap.key, TICK_S + race.pause_needed_s
+            key = PRIORITY + swap.key
+            duration_s = TICK_S + race.pause_needed_s
             body = PriorityBody(
                 until=round(self.approximate_time() + duration_s, 3), pause=round(race.pause_needed_s, 4)
             )

@@ -53,7 +53,8 @@ class WriteLog:
         self._unanswered_since = min(self._unanswered_since, now)
 
     def answered(self, sent: float, epoch_before: str | None, epoch: str) -> None:
-        outage_at, self._unanswered_since = min(sent, self._unanswered_since), float("inf")
+        outage_at = min(sent, self._unanswered_since)
+        self._unanswered_since = float("inf")
         if epoch_before and epoch != epoch_before:
             if writes := [each for kind in self._by_kind.values() for each in kind.values()]:
                 self.evidence = [*self.evidence, Evidence(epoch_before, writes, outage_at)][-EVIDENCE_KEPT:]

@@ -90,7 +90,8 @@ class Grace:
     def _clear(self, root: RootBody) -> None:
         documents = self._documents
         current = documents.epoch == root.epoch
-        self.cleared, self._known = root.epoch, (documents.epoch_changes if current else -1, root.losses)
+        self.cleared = root.epoch
+        self._known = (documents.epoch_changes if current else -1, root.losses)
         if current:
             documents.write_log.evidence.clear()
 
@@ -136,7 +137,8 @@ class Grace:
         return durability != self._recorded_durability or durability == "none"
 
     def _record_epoch(self, skip: bool) -> Rule[Changed[RootBody, _Needs]]:
-        documents, info = self._documents, EpochInfo("")
+        documents = self._documents
+        info = EpochInfo("")
         while True:
             durability = self._durability()
             done = yield from documents.change(RootBody, ROOT, functools.partial(self._edit, info, skip, durability))
@@ -150,7 +152,8 @@ class Grace:
                 info = (yield DescribeEpoch()) or EpochInfo(done.epoch)
 
     def _edit(self, info: EpochInfo, skip: bool, durability: Durability, draft: Draft[RootBody]) -> _Needs:
-        root, documents = draft.body, self._documents
+        root = draft.body
+        documents = self._documents
         if root.grace not in (None, self.grace_s) and not skip:
             raise UsageError(
                 f"this process uses grace={self.grace_s:g}, but the store is set up with grace={root.grace:g}",
@@ -178,7 +181,8 @@ class Grace:
         return None
 
     def _begin_epoch(self, root: RootBody, info: EpochInfo, durability: Durability) -> None:
-        first, now = info.epoch.startswith(FIRST_EPOCH), self._documents.store_time()
+        first = info.epoch.startswith(FIRST_EPOCH)
+        now = self._documents.store_time()
         root.cause = _cause(root, info) if root.epoch else None
         losses.open_incident(root, info, now, durability)
         root.began = 0.0 if first else now if info.began is None else min(now, info.began)
@@ -186,5 +190,8 @@ class Grace:
         # Start the grace period now even if the event seems long past, because that time comes only from the store's
         # clock, which may be wrong.
         root.period = self._documents.stamp(0.0 if first else self.grace_s)
-        root.epoch, root.database, root.timeline = info.epoch, info.database, info.timeline
-        root.created, root.durability = root.created or now, durability
+        root.epoch = info.epoch
+        root.database = info.database
+        root.timeline = info.timeline
+        root.created = root.created or now
+        root.durability = durability

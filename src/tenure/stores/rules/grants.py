@@ -81,7 +81,8 @@ class GrantRules:
 
         After a ``"held"`` or ``"queue"`` refusal, the request is in the queue if and only if ``wait`` is set.
         """
-        rules, clock = self._rules, self._documents.clock
+        rules = self._rules
+        clock = self._documents.clock
         if grace_s := (yield from rules.grace.left()):
             return Refusal("grace", grace_s)
         epoch = rules.grace.cleared
@@ -195,7 +196,9 @@ class GrantRules:
         return self._add_holder(request, draft)
 
     def _add_holder(self, request: Acquisition, draft: Draft[NameBody]) -> StoredHolder:
-        documents, body, spec = self._documents, draft.body, request.spec
+        documents = self._documents
+        body = draft.body
+        spec = request.spec
         check_room(draft, GROWTH_MAX_BYTES)
         taken = {each.slot for each in body.holders}
         free = (slot for slot in range(spec.max_leaders) if slot not in taken and slot not in request.blocked)
@@ -220,8 +223,11 @@ class GrantRules:
             others = tuple(
                 each for each in body.former if each.slot != mine.slot and each.max_leaders == mine.max_leaders
             )
-            draft.fences, body.former = tuple(each.token for each in body.former if each not in others), others
-        body.token, body.epoch, body.claimed = mine.token, draft.seen.epoch, None
+            draft.fences = tuple(each.token for each in body.former if each not in others)
+            body.former = others
+        body.token = mine.token
+        body.epoch = draft.seen.epoch
+        body.claimed = None
         body.holders += (mine,)
         self._names.add_event(body, "granted", mine)
         self._names.count(body, mine, "started")
@@ -250,5 +256,7 @@ class GrantRules:
             return Refusal("queue", left_s, body.turn.id)
         # The first waiter did not claim the free slot in time, so it is presumed dead. Waiters send no heartbeats, so
         # others may be dead too. Clear the queue, and let the live ones rejoin.
-        body.waiters, body.turn, draft.wake = (), None, WAKE_ALL
+        body.waiters = ()
+        body.turn = None
+        draft.wake = WAKE_ALL
         return None

@@ -127,7 +127,8 @@ class LeaseRules:
 
         This can shorten the lease, so it must only be used before the lease is returned to the application.
         """
-        now, seconds = self.documents.clock(), spec.lease_ms / 1000
+        now = self.documents.clock()
+        seconds = spec.lease_ms / 1000
         # Shorten the local deadline first, because the write may be applied even if its response is lost.
         hold.end = min(hold.end, now + seconds)
         hold.deadline = min(hold.deadline, local_deadline(now, spec.lease_ms))
@@ -160,7 +161,8 @@ class LeaseRules:
             return done.value
         if clock() >= hold.deadline:
             return LossReason.EXPIRED
-        (hold.entry, end), hold.epoch = done.value, done.epoch
+        (hold.entry, end) = done.value
+        hold.epoch = done.epoch
         hold.deadline = max(hold.deadline, self.deadline(done, end))
         return None
 
@@ -206,7 +208,9 @@ class LeaseRules:
         hold.released = True
 
         def edit(draft: Draft[NameBody]) -> bool:
-            body, now, token = draft.body, self.documents.clock(), hold.entry.token
+            body = draft.body
+            now = self.documents.clock()
+            token = hold.entry.token
             mine = holder(body, hold.entry.id)
             if mine.ended if mine else any(each.kind == "released" and each.token == token for each in events(body)):
                 return True
@@ -259,7 +263,8 @@ class LeaseRules:
         Do nothing if the name has been granted again since, which can happen if the grace period is disabled or
         skipped.
         """
-        body, mine = draft.body, hold.entry
+        body = draft.body
+        mine = hold.entry
         if draft.seen.epoch in (hold.epoch, body.epoch) or was_revoked(body, mine.token):
             return None
         if any(other.token > mine.token and other.used for other in _conflicting_holders(body, mine)):
@@ -334,7 +339,8 @@ class LeaseRules:
                     update(body, entry._replace(revoked=True))
             if found:
                 revocations = [*body.revocations.items(), (revocation, [entry.token for entry in found])]
-                body.revocations, draft.wake = dict(revocations[-REVOCATIONS_KEPT:]), WAKE_ALL
+                body.revocations = dict(revocations[-REVOCATIONS_KEPT:])
+                draft.wake = WAKE_ALL
             return len(found)
 
         return self.names.change(name, edit)
@@ -346,7 +352,8 @@ class LeaseRules:
         """
 
         def edit(draft: Draft[NameBody]) -> int:
-            body, before = draft.body, draft.body.waiters
+            body = draft.body
+            before = draft.body.waiters
             waiters.leave(body, lambda waiter: waiter.client == client)
             ended = [each for each in body.holders if each.client == client and not each.ended]
             for entry in ended:

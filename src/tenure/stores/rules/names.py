@@ -96,7 +96,8 @@ class Names:
             at = max(body.at, min(at, entry.stamp.store))
         event = StoredEvent(number, kind, at, entry.slot, entry.token, reason, version, entry.node)
         if len(body.events) >= EVENTS_KEPT:
-            body.dropped_event, body.events = int(body.events[0].partition(" ")[0]), body.events[1:]
+            body.dropped_event = int(body.events[0].partition(" ")[0])
+            body.events = body.events[1:]
         body.events += (event.line(),)
 
     def drop(self, body: NameBody, entry: StoredHolder, abort_after: Stamp | None = None) -> None:

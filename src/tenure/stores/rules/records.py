@@ -82,7 +82,10 @@ class RecordWrite:
 
     def run(self, rules: LeaseRules) -> Rule[Record | bool]:
         """Perform the write. Return the new record or, for a deletion, whether the record existed."""
-        documents, key, hold, race = rules.documents, RECORDS + self.key, self.hold, Race()
+        documents = rules.documents
+        key = RECORDS + self.key
+        hold = self.hold
+        race = Race()
         yield Admit(f"write {key}", 1)
         if hold is not None:
             yield Admit(f"lease {hold.entry.id}", WRITES_MAX)
@@ -114,7 +117,8 @@ class RecordWrite:
                 raise version_error(self.about, self.expected_version or 0, found)
             if self.value is None and not found:
                 return False
-            self.sent_on, repeated = (seen, body.version), self.sent_on is not None
+            repeated = self.sent_on is not None
+            self.sent_on = (seen, body.version)
             new = self._new_body(body, documents.number_after(max(body.version, hold.entry.token if hold else 0)))
             draft = Draft(new, seen, self.message, wakes=self.position.wakes if self.position else "")
             swapped, seen = yield from self._swap(documents, draft, race)
@@ -127,7 +131,8 @@ class RecordWrite:
                 return self._result(new.version)
 
     def _swap(self, documents: Documents, draft: Draft[RecordBody], race: Race) -> Rule[tuple[bool, Seen]]:
-        key, purges = RECORDS + self.key, self.purge and self.value is None and not draft.body.keep
+        key = RECORDS + self.key
+        purges = self.purge and self.value is None and not draft.body.keep
         if purges and not self.message:
             return (yield from documents.compete(Swap(key, draft.seen.version, None), race))
         swapped, seen = yield from documents.compete(documents.write(key, draft), race)
@@ -163,7 +168,8 @@ class RecordWrite:
         """Return the version created by an earlier write whose response was lost, or 0 if it was not applied."""
         if self.sent_on is None or self.sent_on[0].version == seen.version:
             return 0
-        recent, before = body.recent, self.sent_on[1]
+        recent = body.recent
+        before = self.sent_on[1]
         self.sent_on = None
         if self.id in recent or any(version <= before for version in recent.values()):
             return recent.get(self.id, 0)

@@ -39,7 +39,8 @@ class Sweep:
     """
 
     def __init__(self, rules: LeaseRules, has_index: bool = False) -> None:
-        self._rules, self._has_index = rules, has_index
+        self._rules = rules
+        self._has_index = has_index
         self._documents = rules.documents
         self._prefixes: list[str] | None = None
         self._cursor: object | None = None
@@ -92,13 +93,15 @@ class Sweep:
         return True
 
     def _delete(self, drafts: dict[str, Draft[Body]]) -> Rule[None]:
-        documents, fenced = self._documents, []
+        documents = self._documents
+        fenced = []
         versions = {key: draft.seen.version for key, draft in drafts.items()}
         for key, draft in drafts.items():
             if isinstance(draft.body, NameBody) and draft.body.former:
                 # Deleting the document discards these tokens, so first verify that their fenced transactions have
                 # ended.
-                draft.fences, draft.body.former = tuple(each.token for each in draft.body.former), ()
+                draft.fences = tuple(each.token for each in draft.body.former)
+                draft.body.former = ()
                 fenced.append(documents.write(key, draft))
         if fenced:
             for swap, (done, seen) in zip(fenced, (yield from documents.swap_all(fenced)), strict=True):

@@ -344,7 +344,8 @@ class PostgresStore(Store):
         return answer
 
     def _many(self, requests: Sequence[Read | Swap], deadline: float, row_wait: str) -> list[Answer]:
-        batch, read_at = RequestBatch(requests), time.monotonic()
+        batch = RequestBatch(requests)
+        read_at = time.monotonic()
         while (reply := self._send(batch, deadline, row_wait)) is None:
             self._run(epoch.ESTABLISH, deadline)
         answers, commit_level = batch.decode(reply)

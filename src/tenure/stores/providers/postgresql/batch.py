@@ -65,5 +65,6 @@ def _decode(request: Read | Swap, record: bytes, now: float, epoch: str) -> Answ
     if isinstance(request, Read):
         return Seen(value, version, now, epoch)
     if outcome == b"swapped" and request.new is not None:
-        value, version = request.new.value, request.new.id
+        value = request.new.value
+        version = request.new.id
     return outcome == b"swapped", Seen(value, version, now, epoch, outcome == b"blocked")

@@ -54,7 +54,8 @@ class Cancelled(TimeoutError):
 def parse_url(url: str) -> dict[str, Any]:
     """Convert a URL written for psql, SQLAlchemy or another driver to libpq connection options."""
     base, mark, query = url.partition(":")[2].replace(" ", "%20").partition("?")
-    parameters, hosts = [], []
+    parameters = []
+    hosts = []
     for parameter in query.split("&"):
         if parameter.startswith("host="):
             hosts.append(unquote(parameter.removeprefix("host=")))
@@ -144,7 +145,8 @@ class PostgresConnection:
         self._pq.consume_input()
 
     def _last_result(self, expired: Callable[[], bool], cancelled: bool = False) -> Any:
-        pq, last = self._pq, None
+        pq = self._pq
+        last = None
         while True:
             while (sending := pq.flush()) or pq.is_busy():
                 self._wait(select.POLLIN | select.POLLOUT if sending else select.POLLIN, _POLL_MS)

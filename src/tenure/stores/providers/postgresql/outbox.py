@@ -40,7 +40,8 @@ class PostgresOutbox:
     identity_query = _IDENTITY
 
     def __init__(self, namespace: str, run: Callable[..., Rows]) -> None:
-        self._namespace, self._run = namespace, run
+        self._namespace = namespace
+        self._run = run
 
     def insertion(self, job: str, values: Sequence[str]) -> tuple[str, ...]:
         return _INSERT, self._namespace, job, "\n".join(values), self._namespace
