@@ -57,7 +57,7 @@ def test_outage_gives_same_loss_reason_in_every_report(
 
     with History(sink) as history:
         options = ElectionOptions(lease_time=10, auto_extend=True)
-        elector = tenure.LeaderElector(tenure_fake, options, listeners=[listener], history=history, metrics=metrics)
+        elector = tenure.LeaderElector(tenure_fake, options, listeners=[listener, history, metrics])
         with caplog.at_level(logging.WARNING):
             result = elector.run_if_leader_result("job", work)
         assert flush(20)

@@ -23,7 +23,7 @@ from tenure.observe.listeners import flush
 from tenure.observe.metrics import PrometheusMetrics
 
 with tenure.local() as coordinator:
-    tenure.LeaderElector(coordinator, metrics=PrometheusMetrics()).run_if_leader("report", lambda: None)
+    tenure.LeaderElector(coordinator, listeners=[PrometheusMetrics()]).run_if_leader("report", lambda: None)
 assert flush()
 """
 

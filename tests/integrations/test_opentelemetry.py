@@ -55,7 +55,7 @@ def test_metrics_are_counted_and_names_are_omitted() -> None:
     reader = InMemoryMetricReader()
     metrics = OpenTelemetryMetrics(MeterProvider([reader]))
     with tenure.local() as coordinator:
-        tenure.LeaderElector(coordinator, metrics=metrics).run_if_leader("report", lambda: "done")
+        tenure.LeaderElector(coordinator, listeners=[metrics]).run_if_leader("report", lambda: "done")
         assert flush()
     data = reader.get_metrics_data()
     assert data is not None

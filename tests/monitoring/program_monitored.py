@@ -28,11 +28,11 @@ async def main(url: str, port: int) -> None:
     coordinator = await asyncio.to_thread(tenure.connect, url)
     options = tenure.ElectionOptions(lease_time=5, wait_time=30)
     # 85 % of the lease time.
-    slow = tenure.LeaderElector(coordinator, options, metrics=metrics)
+    slow = tenure.LeaderElector(coordinator, options, listeners=[metrics])
     await asyncio.to_thread(slow.run_if_leader_result, "slow", time.sleep, 4.25)
-    latch = tenure.LeaderLatch(coordinator, options, on_elected=lambda lease: 1 / 0, metrics=metrics)
+    latch = tenure.LeaderLatch(coordinator, options, on_elected=lambda lease: 1 / 0, listeners=[metrics])
     latch.start("callback")
-    quick = tenure.aio.LeaderElector(coordinator, metrics=metrics)
+    quick = tenure.aio.LeaderElector(coordinator, listeners=[metrics])
     async with application.lifespan():
         while True:
             with contextlib.suppress(tenure.CoordinationError):

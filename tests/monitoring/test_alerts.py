@@ -178,7 +178,7 @@ def test_alerts_for_frequent_elections_and_lost_leases(tmp_path: Path) -> None:
                 elector = tenure.LeaderElector(
                     coordinator,
                     tenure.ElectionOptions(lease_time=1.0),
-                    metrics=tenure.observe.metrics.PrometheusMetrics(registry),
+                    listeners=[tenure.observe.metrics.PrometheusMetrics(registry)],
                 )
 
                 def work() -> None:

@@ -39,7 +39,7 @@ class Unprintable(Exception):
 
 
 def blocking(coordinator: Any, kept: History, action: Callable[[], Any]) -> Any:
-    return support_forms.blocking(coordinator, {"history": kept}, action)
+    return support_forms.blocking(coordinator, {"listeners": [kept]}, action)
 
 
 @pytest.mark.parametrize("form", FORMS)
@@ -47,13 +47,13 @@ def test_every_elector_records_each_run_once_with_its_status(form: Form) -> None
     memory = MemorySink()
     coordinator: Any = StubCoordinator()
     with History(memory, skipped=True) as kept:
-        assert form(coordinator, {"history": kept}, lambda: 5) == 5
+        assert form(coordinator, {"listeners": [kept]}, lambda: 5) == 5
         with pytest.raises(Broken):
-            form(coordinator, {"history": kept}, lambda: failing(Broken("x" * 1000)))
+            form(coordinator, {"listeners": [kept]}, lambda: failing(Broken("x" * 1000)))
         with pytest.raises(tenure.LeaseLostError):
-            form(coordinator, {"history": kept}, lambda: coordinator.lose("job"))
+            form(coordinator, {"listeners": [kept]}, lambda: coordinator.lose("job"))
         with tenure.LeaderElector(coordinator).leading("job"):
-            assert form(coordinator, {"history": kept}, lambda: 5) is None
+            assert form(coordinator, {"listeners": [kept]}, lambda: 5) is None
     runs = memory.runs("job")
     assert [run.status for run in runs] == ["completed", "failed", "lost", "skipped"]
     assert [(run.token, run.slot, run.node_id) for run in runs] == [(n, 0, "fake") for n in (1, 2, 3)] + [(None,) * 3]
@@ -81,7 +81,7 @@ def test_running_and_cancelled_runs_are_recorded() -> None:
         with pytest.raises(tenure.LeaseLostError):
             blocking(coordinator, kept, work)
         coordinator.held["other"] = coordinator
-        assert tenure.LeaderElector(coordinator, history=kept).run_if_leader("other", work) is None
+        assert tenure.LeaderElector(coordinator, listeners=[kept]).run_if_leader("other", work) is None
     assert [(run.status, run.error_type) for run in memory.runs()] == [
         ("cancelled", "KeyboardInterrupt"),
         ("lost", None),
@@ -95,8 +95,8 @@ def test_run_without_lease_is_not_recorded_as_completed(mode: Any) -> None:
     coordinator.grant = lambda *_: failing(Unavailable("no majority"))
     how: dict[str, Any] = {"failure_mode": mode}
     with History(memory, skipped=True) as kept:
-        elector = tenure.LeaderElector(coordinator, history=kept)
-        tasks = tenure.electors.AsyncLeaderElector(coordinator, history=kept)
+        elector = tenure.LeaderElector(coordinator, listeners=[kept])
+        tasks = tenure.electors.AsyncLeaderElector(coordinator, listeners=[kept])
 
         async def work() -> int:
             return 5
@@ -283,8 +283,8 @@ def test_invalid_arguments_are_rejected(tmp_path: Path) -> None:
         lambda: SQLiteSink(":memory:"),
         lambda: SQLiteSink(str(tmp_path / "x"), keep=0),
         lambda: SQLiteSink(str(tmp_path / "x"), keep_for=0.5),
-        lambda: tenure.LeaderElector(coordinator, history=MemorySink()),  # type: ignore[arg-type]
-        lambda: tenure.electors.ThreadLeaderElector(coordinator, history=7),  # type: ignore[arg-type]
+        lambda: tenure.LeaderElector(coordinator, listeners=[MemorySink()]),  # type: ignore[arg-type]
+        lambda: tenure.electors.ThreadLeaderElector(coordinator, listeners=[7]),  # type: ignore[arg-type]
     ]
     for make in wrong:
         with pytest.raises(UsageError):
@@ -297,7 +297,7 @@ def test_tenant_elector_records_full_lease_names() -> None:
     memory = MemorySink()
     coordinator: Any = StubCoordinator()
     with History(memory) as kept:
-        elector = tenure.LeaderElector(coordinator, ElectionOptions(), history=kept).for_tenant("acme")
+        elector = tenure.LeaderElector(coordinator, ElectionOptions(), listeners=[kept]).for_tenant("acme")
         elector.run_if_leader("job", lambda: 5)
     assert [run.name for run in memory.runs()] == ["tenant:acme:job"]
 
@@ -311,6 +311,6 @@ class Sink:
     def write(self, records): threading.Event().wait()
     def close(self): pass
 with tenure.local() as coordinator:
-    tenure.LeaderElector(coordinator, history=History(Sink())).run_if_leader("job", print)
+    tenure.LeaderElector(coordinator, listeners=[History(Sink())]).run_if_leader("job", print)
 """
     subprocess.run([sys.executable, "-c", script], check=True, timeout=60)

@@ -84,7 +84,7 @@ def test_every_elector_reports_each_run_with_its_outcome(form: Form) -> None:
 def test_every_elector_updates_metrics(form: Form) -> None:
     metrics = MemoryMetrics()
     coordinator: Any = StubCoordinator()
-    to: dict[str, Any] = {"metrics": metrics}
+    to: dict[str, Any] = {"listeners": [metrics]}
     for _ in range(2):
         form(coordinator, to, lambda: 5)
     with pytest.raises(Broken):
@@ -155,12 +155,12 @@ def test_interrupted_and_unstarted_runs_are_reported() -> None:
 def test_latch_reports_each_leadership_period() -> None:
     notes, metrics = RecordingListener(), MemoryMetrics()
     with tenure.local() as coordinator:
-        with tenure.LeaderLatch(coordinator, listeners=[notes], metrics=metrics) as latch:
+        with tenure.LeaderLatch(coordinator, listeners=[notes, metrics]) as latch:
             latch.start("job")
             assert latch.wait(20)
 
         async def main() -> None:
-            async with tenure.electors.AsyncLeaderLatch(coordinator, listeners=[notes], metrics=metrics) as latch:
+            async with tenure.electors.AsyncLeaderLatch(coordinator, listeners=[notes, metrics]) as latch:
                 await latch.for_tenant("acme").close()
                 await latch.start("job")
                 assert await latch.wait(20)
@@ -177,7 +177,7 @@ def test_outage_is_reported_according_to_failure_mode(mode: Any) -> None:
     coordinator: Any = StubCoordinator()
     outage = Unavailable("no majority")
     coordinator.grant = lambda *_: failing(outage)
-    elector = tenure.LeaderElector(coordinator, listeners=[notes], metrics=metrics)
+    elector = tenure.LeaderElector(coordinator, listeners=[notes, metrics])
     leader_only(elector, "job", failure_mode=mode)(lambda: 5)()
     assert flush(20)
     if mode == "skip":
@@ -216,7 +216,7 @@ class BadMetrics(Metrics):
 def test_failing_listener_does_not_affect_runs_or_other_listeners(caplog: pytest.LogCaptureFixture) -> None:
     bad, notes, metrics = BadListener(), RecordingListener(), MemoryMetrics()
     coordinator: Any = StubCoordinator()
-    elector = tenure.LeaderElector(coordinator, listeners=[bad, notes], metrics=metrics)
+    elector = tenure.LeaderElector(coordinator, listeners=[bad, notes, metrics])
     for _ in range(3):
         assert elector.run_if_leader("job", lambda: 5) == 5
     assert len(notes.take()) == 6
@@ -229,7 +229,7 @@ def test_failing_listener_does_not_affect_runs_or_other_listeners(caplog: pytest
 @pytest.mark.parametrize("error", [Broken, SystemExit])
 def test_failing_metrics_do_not_affect_runs(error: type[BaseException], caplog: pytest.LogCaptureFixture) -> None:
     coordinator: Any = StubCoordinator()
-    elector = tenure.LeaderElector(coordinator, metrics=BadMetrics(error))
+    elector = tenure.LeaderElector(coordinator, listeners=[BadMetrics(error)])
     for _ in range(3):
         assert elector.run_if_leader("job", lambda: 5) == 5
         assert flush(20)
@@ -301,7 +301,7 @@ with tenure.local() as coordinator:
 
 def test_lease_expiry_warning_is_counted(tenure_fake: FakeCoordinator) -> None:
     metrics = MemoryMetrics()
-    elector = tenure.LeaderElector(tenure_fake, tenure.ElectionOptions(lease_time=10), metrics=metrics)
+    elector = tenure.LeaderElector(tenure_fake, tenure.ElectionOptions(lease_time=10), listeners=[metrics])
     with pytest.raises(tenure.LeaseLostError), elector.leading("job"):
         tenure_fake.clock.advance(10)
     assert flush(20)
@@ -325,8 +325,8 @@ def test_invalid_arguments_are_rejected() -> None:
         {"listeners": [RecordingListener]},
         {"listeners": [Coroutines()]},
         {"listeners": [Nothing()]},
-        {"metrics": 7},
-        {"metrics": MemoryMetrics},
+        {"listeners": [7]},
+        {"listeners": [MemoryMetrics]},
     ]
     makers: list[Callable[..., Any]] = [
         tenure.LeaderElector,

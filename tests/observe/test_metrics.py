@@ -30,7 +30,7 @@ def test_cancelled_wait_is_counted_as_given_up(form: Form) -> None:
     coordinator: Any = StubCoordinator()
     coordinator.grant = lambda *_: failing(asyncio.CancelledError())
     with pytest.raises(CANCELLED):
-        form(coordinator, {"metrics": metrics}, lambda: 5)
+        form(coordinator, {"listeners": [metrics]}, lambda: 5)
     assert flush(20)
     assert metrics.counted("elections", result="given_up") == metrics.counted("elections") == 1
     assert metrics.observed("wait_seconds", result="given_up").count == 1
@@ -43,7 +43,7 @@ def test_cancelled_run_is_counted_as_cancelled(form: Form) -> None:
     metrics = MemoryMetrics()
     coordinator: Any = StubCoordinator()
     with pytest.raises(CANCELLED):
-        form(coordinator, {"metrics": metrics}, lambda: failing(asyncio.CancelledError()))
+        form(coordinator, {"listeners": [metrics]}, lambda: failing(asyncio.CancelledError()))
     assert flush(20)
     assert metrics.counted("runs", result="cancelled") == metrics.counted("runs") == 1
     # This difference is the number of current leaders, which must return to zero.
@@ -56,7 +56,7 @@ def test_prometheus_exports_counts_without_names_by_default() -> None:
     registry = prometheus_client.CollectorRegistry()
     metrics = PrometheusMetrics(registry)
     coordinator: Any = StubCoordinator()
-    elector = tenure.LeaderElector(coordinator, metrics=metrics)
+    elector = tenure.LeaderElector(coordinator, listeners=[metrics])
     elector.run_if_leader("job", lambda: 5)
     with pytest.raises(tenure.LeaseLostError):
         elector.run_if_leader("job", lambda: coordinator.lose("job"))
@@ -77,7 +77,7 @@ def test_prometheus_exports_counts_without_names_by_default() -> None:
 def test_prometheus_applies_names_option(names: Any, shown: str) -> None:
     metrics = PrometheusMetrics(prometheus_client.CollectorRegistry(), names=names)
     coordinator: Any = StubCoordinator()
-    tenure.LeaderElector(coordinator, metrics=metrics).run_if_leader("job/7", lambda: 5)
+    tenure.LeaderElector(coordinator, listeners=[metrics]).run_if_leader("job/7", lambda: 5)
     assert flush(20)
     text = metrics.text().decode()
     assert f'tenure_runs_total{{name="{shown}",result="completed"}} 1.0' in text
@@ -113,9 +113,9 @@ def test_latch_work_that_raises_is_a_failed_run(form: str) -> None:
     metrics = MemoryMetrics()
     with tenure.local() as coordinator:
         runs: dict[str, Callable[[], object]] = {
-            "blocking": lambda: tenure.LeaderLatch(coordinator, metrics=metrics).run("poll", lambda: 1 / 0),
+            "blocking": lambda: tenure.LeaderLatch(coordinator, listeners=[metrics]).run("poll", lambda: 1 / 0),
             "asyncio": lambda: asyncio.run(
-                tenure.aio.LeaderLatch(coordinator, metrics=metrics).run("poll", fail_async)
+                tenure.aio.LeaderLatch(coordinator, listeners=[metrics]).run("poll", fail_async)
             ),
         }
         with pytest.raises(ZeroDivisionError):
@@ -129,14 +129,14 @@ def test_latch_callback_that_raises_is_counted_while_the_latch_leads() -> None:
     metrics = MemoryMetrics()
 
     async def main() -> None:
-        async with tenure.aio.LeaderLatch(coordinator, on_elected=lambda lease: 1 / 0, metrics=metrics) as latch:
+        async with tenure.aio.LeaderLatch(coordinator, on_elected=lambda lease: 1 / 0, listeners=[metrics]) as latch:
             await latch.start("asyncio")
             await asyncio.to_thread(eventually, lambda: metrics.counted("action_errors", name="asyncio") == 1, 20.0)
             assert latch.is_leader
 
     with tenure.local() as coordinator:
         asyncio.run(main())
-        with tenure.LeaderLatch(coordinator, on_elected=lambda lease: 1 / 0, metrics=metrics) as latch:
+        with tenure.LeaderLatch(coordinator, on_elected=lambda lease: 1 / 0, listeners=[metrics]) as latch:
             latch.start("blocking")
             eventually(lambda: metrics.counted("action_errors", name="blocking") == 1, 20.0)
             assert latch.is_leader

@@ -39,10 +39,10 @@ class Form:
         self._in_tasks = kind == "asyncio"
         self._coordinator = coordinator
 
-    def elector(self, node_id: str | None = None, *, wait_time: float = 0.0, history: Any = None, **more: Any) -> Any:
+    def elector(self, node_id: str | None = None, *, wait_time: float = 0.0, **more: Any) -> Any:
         make = tenure.strategic.AsyncStrategicLeaderElector if self._in_tasks else tenure.StrategicLeaderElector
         options = ElectionOptions(wait_time=wait_time, node_id=node_id)
-        return make(self._coordinator, options, history=history, **{"strategy": RankedStrategy(), **more})
+        return make(self._coordinator, options, **{"strategy": RankedStrategy(), **more})
 
     def call(self, method: Callable[..., Any], *args: Any) -> Any:
         return asyncio.run(method(*args)) if self._in_tasks else method(*args)
@@ -182,8 +182,8 @@ def test_runs_are_recorded_in_history(form: Form, coordinator: tenure.Coordinato
     sink = MemorySink()
     with History(sink, skipped=True) as history:
         first, second = (
-            form.elector("a", history=history),
-            form.elector("b", rank=1, history=history, claim_timeout=600),
+            form.elector("a", listeners=[history]),
+            form.elector("b", rank=1, listeners=[history], claim_timeout=600),
         )
         form.run(first, "job")
         form.run(second, "job")

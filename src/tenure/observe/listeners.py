@@ -122,13 +122,13 @@ class ElectionListener:
 METHODS: Final = tuple(name for name in vars(ElectionListener) if name.startswith("on_"))
 
 
-def checked(listeners: Iterable[ElectionListener], *more: ElectionListener | None) -> tuple[ElectionListener, ...]:
-    """Validate and return ``listeners`` plus the non-None items of ``more``. Raises UsageError if one is invalid."""
+def checked(listeners: Iterable[ElectionListener]) -> tuple[ElectionListener, ...]:
+    """Validate and return ``listeners``. Raises UsageError if one is invalid."""
     if isinstance(listeners, ElectionListener) or not isinstance(listeners, Iterable):
         raise UsageError(
             f"listeners must be a list, got {type(listeners).__name__}", "pass a list of ElectionListener objects"
         )
-    found = (*listeners, *(each for each in more if each is not None))
+    found = tuple(listeners)
     for each in found:
         if not isinstance(each, ElectionListener):
             raise UsageError(

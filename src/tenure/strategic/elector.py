@@ -104,10 +104,8 @@ class CandidateMixin(ElectorBase):
         ttl: arguments.Seconds = TTL_S,
         claim_timeout: arguments.Seconds = CLAIM_TIMEOUT_S,
         listeners: Iterable[ElectionListener] = (),
-        history: ElectionListener | None = None,
-        metrics: ElectionListener | None = None,
     ) -> None:
-        super().__init__(coordinator, options, listeners=listeners, history=history, metrics=metrics)
+        super().__init__(coordinator, options, listeners=listeners)
         strategy = FifoStrategy() if strategy is None else strategy
         preference = Preference(strategy, rank, weight, metadata)
         node_id = super()._current_node_id()

@@ -75,10 +75,8 @@ class AsyncLeaderLatch(AsyncState):
         on_elected: AsyncCallback | None = None,
         on_lost: AsyncCallback | None = None,
         listeners: Iterable[ElectionListener] = (),
-        history: ElectionListener | None = None,
-        metrics: ElectionListener | None = None,
     ) -> None:
-        super().__init__(coordinator, latch_options(options), listeners=listeners, history=history, metrics=metrics)
+        super().__init__(coordinator, latch_options(options), listeners=listeners)
         self._preference = Preference(strategy, rank, weight, metadata, preempt_after)
         self._on_elected = checked_callback(on_elected, "on_elected")
         self._on_lost = checked_callback(on_lost, "on_lost")

@@ -80,7 +80,7 @@ class LeaderLatch(BlockingState):
             latch remains leader.
         on_lost: called with the same lease when leadership ends. After ``close``, a step-down or a revocation, the
             lease is not released until this callback returns.
-        listeners, history, metrics: as for ``LeaderElector``. Each period of leadership is reported as one run.
+        listeners: as for ``LeaderElector``. Each period of leadership is reported as one run.
 
     Raises:
         UsageError: an argument is invalid, a strategy option was passed without a strategy, or ``preempt_after`` was
@@ -106,10 +106,8 @@ class LeaderLatch(BlockingState):
         on_elected: Callback | None = None,
         on_lost: Callback | None = None,
         listeners: Iterable[ElectionListener] = (),
-        history: ElectionListener | None = None,
-        metrics: ElectionListener | None = None,
     ) -> None:
-        super().__init__(coordinator, latch_options(options), listeners=listeners, history=history, metrics=metrics)
+        super().__init__(coordinator, latch_options(options), listeners=listeners)
         self._preference = Preference(strategy, rank, weight, metadata, preempt_after)
         self._on_elected = _checked(on_elected, "on_elected")
         self._on_lost = _checked(on_lost, "on_lost")

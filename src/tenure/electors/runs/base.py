@@ -43,8 +43,6 @@ class ElectorBase:
         options: ElectionOptions | None = None,
         *,
         listeners: Iterable[ElectionListener] = (),
-        history: ElectionListener | None = None,
-        metrics: ElectionListener | None = None,
     ) -> None:
         options = self._default_options if options is None else options
         if not isinstance(options, ElectionOptions):
@@ -66,7 +64,7 @@ class ElectorBase:
         self._aio = coordinator.aio
         # A test double may not have a clock. Check the real type, because a mock can pass ``isinstance``.
         clock = self._coordinator.monotonic if issubclass(type(self._coordinator), BaseCoordinator) else boot_clock
-        self._listeners = Listeners(checked(listeners, history, metrics), clock)
+        self._listeners = Listeners(checked(listeners), clock)
 
     @property
     def options(self) -> ElectionOptions:

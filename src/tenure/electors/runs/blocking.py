@@ -63,7 +63,6 @@ class LeaderElector(LeadingMixin):
             cancelled.
         listeners: ``ElectionListener`` objects that receive the events of each run, such as the history and metrics in
             ``tenure.observe``.
-        history, metrics: shortcuts that each add one more listener.
 
     Raises:
         UsageError: an argument is invalid.

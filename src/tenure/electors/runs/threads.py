@@ -64,10 +64,8 @@ class ThreadLeaderElector(BackgroundMixin):
         options: ElectionOptions | None = None,
         *,
         listeners: Iterable[ElectionListener] = (),
-        history: ElectionListener | None = None,
-        metrics: ElectionListener | None = None,
     ) -> None:
-        super().__init__(coordinator, options, listeners=listeners, history=history, metrics=metrics)
+        super().__init__(coordinator, options, listeners=listeners)
         self._runs_per_process = PerProcess(_Runs)
 
     @property
