@@ -8,6 +8,7 @@ from typing import Any, Final, TypeVar
 
 from tenure.cluster.client import index_requests, operations, record_requests
 from tenure.cluster.client.acquire import AcquireRequest
+from tenure.cluster.client.census import Census
 from tenure.cluster.client.election.candidacy import KeepCandidateRequest, register
 from tenure.cluster.client.election.candidates import encoded, read_candidate_poll
 from tenure.cluster.client.election.elected_acquire import ElectedAcquire
@@ -30,7 +31,7 @@ from tenure.cluster.protocol.codes import Op, Push
 from tenure.cluster.protocol.operations import ID_BYTES
 from tenure.core import arguments
 from tenure.core.arguments import AcquireSpec
-from tenure.core.backend import TIMEOUT_S, Backend, EventPage, Grants, Loss, Page, Steps, Write
+from tenure.core.backend import TIMEOUT_S, Backend, EventPage, Grants, Loss, Page, Wait, Write
 from tenure.core.candidates import Candidacy, CandidateInfo, Candidates, Strategy
 from tenure.core.facts import BackendFacts
 from tenure.core.held_leases import HeldLeases
@@ -241,12 +242,12 @@ class RaftBackend(Backend):
     def record_feed(self, prefix: bytes) -> RecordFeed:
         return RecordFeed(self.dispatcher, prefix)
 
-    def lease_history(self, name: bytes, timeout_s: float) -> Steps[list[LeasePeriod]]:
+    async def lease_history(self, name: bytes, timeout_s: float, wait: Wait) -> list[LeasePeriod]:
         listing = HistoryListing(name, self.dispatcher.wall)
-        listing.newest = yield self.newest_event(timeout_s)
+        listing.newest = await wait(self.newest_event(timeout_s))
         while not listing.done:
-            listing.take((yield self.request(listing.next_page(), timeout_s)))
-        return listing.finish((yield self.request(listing.holders(), timeout_s)))
+            listing.take(await wait(self.request(listing.next_page(), timeout_s)))
+        return listing.finish(await wait(self.request(listing.holders(), timeout_s)))
 
     # Registering and listing election candidates.
 
@@ -283,21 +284,23 @@ class RaftBackend(Backend):
     def ready(self, timeout_s: float) -> Call[bool]:
         return self.request(operations.READY, timeout_s)
 
-    def facts(self, timeout_s: float) -> Steps[BackendFacts]:
+    async def facts(self, timeout_s: float, wait: Wait) -> BackendFacts:
         if self.promises.store == "local":
             # A test coordinator's clock stands still, so a request would not time out during a simulated outage.
             if outage := self._connector.problem():
                 raise Unavailable(outage, "wait until it ends")
-            return facts_of((yield self.request(operations.LEADER_STATUS, timeout_s)))
+            return facts_of(await wait(self.request(operations.LEADER_STATUS, timeout_s)))
         try:
-            leader = yield self.request(operations.LEADER_STATUS, min(timeout_s, operations.ELECTION_WAIT_S))
+            leader = await wait(self.request(operations.LEADER_STATUS, min(timeout_s, operations.ELECTION_WAIT_S)))
         except CoordinationError:
-            census = yield CensusCall(self._env, self.dispatcher, self._connector, self._role, None)
+            census: Census | None = await wait(
+                CensusCall(self._env, self.dispatcher, self._connector, self._role, None)
+            )
             if census is None or census.group.has_quorum:
                 raise
             return facts_of(census.group, group_facts(census, None))
-        census = yield CensusCall(self._env, self.dispatcher, self._connector, self._role, leader)
-        return facts_of(leader, group_facts(census, leader))
+        nodes: Census = await wait(CensusCall(self._env, self.dispatcher, self._connector, self._role, leader))
+        return facts_of(leader, group_facts(nodes, leader))
 
     def status(self, timeout_s: float) -> Call[ClusterStatus]:
         return self.request(operations.STATUS, timeout_s)

@@ -11,29 +11,27 @@ from typing import TYPE_CHECKING, Final
 from tenure.core.api.coordinator import AnyCoordinator, AsyncBaseCoordinator, BaseCoordinator
 from tenure.core.limits import JOB_REGISTRATIONS
 from tenure.core.problems import Problem
+from tenure.core.requests import Requests
 from tenure.health.check import find_problems
 from tenure.health.elections import check_elections
 from tenure.runtime.errors import Unavailable
-from tenure.runtime.steps import settled, without_loop
+from tenure.runtime.steps import without_loop
 
 if TYPE_CHECKING:
     from tenure.jobs.admin.api import AsyncJobs, Jobs
 
 
-async def _has_losses(coordinator: AnyCoordinator) -> bool:
+async def _has_losses(requests: Requests) -> bool:
     """An incident is a problem even without jobs, because their registrations may be among the lost writes."""
-    backend = coordinator._backend
-    if (known := backend.known_losses()) is None:
+    if (known := requests.backend.known_losses()) is None:
         with contextlib.suppress(Unavailable):
-            known = await settled(coordinator._run(backend.losses(backend.timeout_s)))
+            known = await requests.losses()
     return bool(known)
 
 
 async def _job_problems(coordinator: AnyCoordinator) -> list[Problem]:
-    backend = coordinator._backend
-    first_page = backend.records(JOB_REGISTRATIONS.encode(), None, backend.timeout_s)
-    registered, more = await settled(coordinator._run(first_page))
-    if not any(registered) and more is None and not await _has_losses(coordinator):
+    requests = coordinator._requests("problems")
+    if not await requests.records(JOB_REGISTRATIONS.encode(), limit=1) and not await _has_losses(requests):
         return []
     from tenure.jobs.admin.api import job_problems
 

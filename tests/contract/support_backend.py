@@ -15,7 +15,7 @@ from typing import Any
 
 from tenure._coordinator import Coordinator
 from tenure.core.arguments import AcquireSpec, read_metadata
-from tenure.core.backend import TIMEOUT_S, Backend, Steps, Write
+from tenure.core.backend import TIMEOUT_S, Backend, Wait, Write
 from tenure.core.facts import BackendFacts
 from tenure.core.held_leases import HeldLeases
 from tenure.core.index import Indexed, Taken, Want
@@ -261,8 +261,8 @@ class PlainBackend(Backend):
     def ready(self, timeout_s: float) -> Step:
         return Step(self.loop, lambda: True)
 
-    def facts(self, timeout_s: float) -> Steps[BackendFacts]:
-        yield self.ready(timeout_s)
+    async def facts(self, timeout_s: float, wait: Wait) -> BackendFacts:
+        await wait(self.ready(timeout_s))
         return BackendFacts(self.loop.wall())
 
 

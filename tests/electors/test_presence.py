@@ -144,7 +144,7 @@ def test_a_report_that_is_too_large_loses_details_before_elections() -> None:
     def stored_entries(count: int) -> list[reports.ElectionEntry]:
         failures = [reports.Failures("web", randomness.randbytes(100).hex(), 1, 1.0, (1.0,)) for _ in range(count)]
         entries = [reports.ElectionEntry(f"name-{n}", "latch", failures=each) for n, each in enumerate(failures)]
-        value = reports.without_pauses(reports.encoded(reports.Heading(reports.FORMAT, 1.0), entries))
+        value = without_loop(reports.encoded(reports.Heading(reports.FORMAT, 1.0), entries))
         assert len(value) <= RECORD_VALUE_MAX_BYTES
         report = reports.ElectionReport.of(b"", Record(value, 1, None))
         assert report is not None

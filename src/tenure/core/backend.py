@@ -166,6 +166,12 @@ def with_loss(losses: tuple[Loss, ...], new: Loss) -> tuple[Loss, ...]:
     return (Loss(min(since), max(until), max(first_version), any(copy)), *losses[2:], new)
 
 
+class Wait(Protocol):
+    """``Requests.wait``, with which an operation that consists of several calls waits for each of them."""
+
+    def __call__(self, call: Call[T], /) -> Awaitable[T]: ...
+
+
 class WatchFeed(Protocol[T_co]):
     """The source of a watch's items. It buffers one page and tracks the current position."""
 
@@ -272,7 +278,7 @@ class Backend(ABC):
     @abstractmethod
     def ready(self, timeout_s: float) -> Call[bool]: ...
     @abstractmethod
-    def facts(self, timeout_s: float) -> Steps[BackendFacts]:
+    async def facts(self, timeout_s: float, wait: Wait) -> BackendFacts:
         """Gather the facts for the health check. Raises CoordinationError if the backend is unreachable."""
 
     # Operations that the job engine uses. The defaults are suitable for an in-process backend.
@@ -377,7 +383,7 @@ class Backend(ABC):
     def record_feed(self, prefix: bytes) -> WatchFeed[tuple[str, Record | None]]:
         raise self._unsupported("records.watch")
 
-    def lease_history(self, name: bytes, timeout_s: float) -> Steps[list[LeasePeriod]]:
+    async def lease_history(self, name: bytes, timeout_s: float, wait: Wait) -> list[LeasePeriod]:
         raise self._unsupported("lease_history")
 
     def register_candidate(

@@ -5,13 +5,12 @@ from __future__ import annotations
 from tenure.runtime.call_loop import CallLoop
 from tenure.runtime.env import Timer
 from tenure.runtime.errors import closing_error
-from tenure.runtime.waiters import Waiter
+from tenure.runtime.waiters import Awaited
 
 
-class TimedPause:
+class TimedPause(Awaited):
     """A call that completes at a given time on the coordinator's clock, or fails when the coordinator closes."""
 
-    waiter: Waiter | None = None
     _timer: Timer | None = None
 
     def __init__(self, loop: CallLoop, until: float) -> None:

@@ -167,7 +167,8 @@ class Shutdown(ExitHook):
                 logger.warning("client.closed_with_leases count=%d: they are left to expire", len(held.leases))
                 held.remove_all()
             flush_until = now + FLUSH_S
-        if flush_until and (not (callers_busy or loop.live) or now >= flush_until):
+        tasks_busy = not all(task.done() for task in loop.last_tasks)
+        if flush_until and (not (callers_busy or tasks_busy or loop.live) or now >= flush_until):
             self._stop_when_drained()
         else:
             self._timer = loop.call_later(CLOSE_POLL_S, self._step, flush_until)
@@ -190,6 +191,7 @@ class Shutdown(ExitHook):
         for listener in loop.listeners:
             listener.stopping()
         loop.stop()
+        loop.last_tasks.clear()
         if self._at_close is not None:
             try:
                 self._at_close()

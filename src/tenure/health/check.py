@@ -1,7 +1,7 @@
 """Runs the health check: first the backend, and then each area that depends on it.
 
 An area is a coroutine function that reads its facts and passes them to pure rules. With a blocking coordinator it must
-not suspend, so it passes the result of each call through ``settled``.
+not suspend, so it waits only through ``Requests``.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
-from tenure.core.api.coordinator import AnyCoordinator, run_steps
+from tenure.core.api.coordinator import AnyCoordinator
 from tenure.core.facts import BackendFacts
 from tenure.core.problems import Problem
 from tenure.health.backend import backend_problems, unreachable
@@ -23,8 +23,8 @@ AreaCheck = Callable[[AnyCoordinator], Awaitable[list[Problem]]]
 
 async def read_facts(coordinator: AnyCoordinator) -> BackendFacts:
     """Raises CoordinationError if the backend is unreachable."""
-    facts: BackendFacts = await run_steps(coordinator, "problems", lambda backend, timeout_s: backend.facts(timeout_s))
-    return facts
+    requests = coordinator._requests("problems")
+    return await requests.backend.facts(requests.timeout_s, requests.wait)
 
 
 async def find_problems(coordinator: AnyCoordinator, *areas: AreaCheck) -> list[Problem]:

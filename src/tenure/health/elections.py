@@ -6,11 +6,10 @@ from collections.abc import Iterable
 from datetime import datetime
 from typing import Final
 
-from tenure.core.api.coordinator import AnyCoordinator, run_steps
-from tenure.core.backend import Backend, Steps
+from tenure.core.api.coordinator import AnyCoordinator
 from tenure.core.problems import Problem, problem
 from tenure.electors.reports import records as reports
-from tenure.electors.reports.status import ElectionStatus, election_steps
+from tenure.electors.reports.status import ElectionStatus, read_chosen
 
 # A leader's function keeps failing once it has failed this many times in a row.
 FAILURES_IN_A_ROW: Final = 3
@@ -33,16 +32,11 @@ async def examine_elections(
     coordinator: AnyCoordinator, *, with_electors: bool
 ) -> tuple[list[ElectionStatus], list[Problem]]:
     """Return the elections and their problems. Electors have none, and reading their leases can be skipped."""
-    return await run_steps(coordinator, "problems", _examine, with_electors)
-
-
-def _examine(
-    backend: Backend, timeout_s: float, with_electors: bool
-) -> Steps[tuple[list[ElectionStatus], list[Problem]]]:
-    elections, now = yield from election_steps(backend, timeout_s, lambda each: with_electors or each.kind != "elector")
+    requests = coordinator._requests("problems")
+    elections, now = await read_chosen(requests, lambda each: with_electors or each.kind != "elector")
     found = election_problems(elections, now)
     # A grace period follows an outage, during which no process could give a sign of life.
-    if any(each.kind == "dead" for each in found) and not (yield backend.ready(backend.timeout_s)):
+    if any(each.kind == "dead" for each in found) and not await requests.ready():
         found = [each for each in found if each.kind != "dead"]
     return elections, found
 

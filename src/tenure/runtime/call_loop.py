@@ -5,9 +5,10 @@ Any thread may queue work with ``post``. A burst of posts wakes the I/O thread o
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Protocol, TypeVar
 
 from tenure.runtime import logs
@@ -24,6 +25,7 @@ class Call(Protocol[T_co]):
     """A backend operation that runs on the I/O thread. It always delivers exactly one result or error to ``waiter``."""
 
     waiter: Waiter | None
+    background: bool
 
     def begin(self) -> None: ...
     def give_up(self) -> None:
@@ -62,6 +64,7 @@ class CallLoop:
         clock: the local monotonic clock, in seconds, that is used for timeouts and lease deadlines.
         listeners: the backend's components, in the order in which they are notified.
         open_calls: the calls to end when the coordinator closes.
+        last_tasks: the tasks that a closing coordinator waits for briefly, like calls in flight.
         closing: whether new calls are rejected.
         stopped: whether the loop has stopped sending requests.
         thread: the I/O thread's identifier, or 0 until it has run.
@@ -82,6 +85,7 @@ class CallLoop:
         self.random = env.random
         self.entropy = env.entropy
         self.open_calls: dict[OpenCall, None] = {}
+        self.last_tasks: list[asyncio.Task[None]] = []
         self.closing = False
         self.stopped = False
         self.thread = 0
@@ -167,6 +171,9 @@ class CallLoop:
     def live(self) -> int:
         """The number of calls in flight. A closing coordinator waits briefly for them."""
         return 0
+
+    def spawn(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
+        return self._env.spawn(work, name)
 
     def catch_up(self) -> None:
         for listener in self.listeners:

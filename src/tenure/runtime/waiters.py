@@ -66,6 +66,7 @@ class Awaited:
     """Base class of operations that deliver their result to a ``Waiter``."""
 
     waiter: Waiter | None = None
+    background = False
 
     @property
     def blocks(self) -> bool:

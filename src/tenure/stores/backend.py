@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Any, Final, TypeVar
 
 from tenure.core.arguments import AcquireSpec
-from tenure.core.backend import Backend, Election, EventPage, Grants, Loss, Page, Steps, WatchFeed, Write
+from tenure.core.backend import Backend, Election, EventPage, Grants, Loss, Page, Wait, WatchFeed, Write
 from tenure.core.candidates import Candidacy, CandidateInfo, Candidates, Strategy
 from tenure.core.facts import BackendFacts
 from tenure.core.held_leases import HeldLeases
@@ -156,11 +156,8 @@ class StoreBackend(Backend):
     def leases(self, prefix: bytes, cursor: Any, timeout_s: float) -> Call[Page[LeaseInfo]]:
         return self.task("leases", functools.partial(self._views.leases, prefix.decode()), timeout_s)
 
-    def lease_history(self, name: bytes, timeout_s: float) -> Steps[list[LeasePeriod]]:
-        periods: list[LeasePeriod] = yield self.task(
-            "lease_history", lambda _: self._views.history(name.decode()), timeout_s
-        )
-        return periods
+    async def lease_history(self, name: bytes, timeout_s: float, wait: Wait) -> list[LeasePeriod]:
+        return await wait(self.task("lease_history", lambda _: self._views.history(name.decode()), timeout_s))
 
     def ready(self, timeout_s: float) -> Call[bool]:
         def rule(task: Task[bool]) -> Rule[bool]:
@@ -169,7 +166,7 @@ class StoreBackend(Backend):
 
         return self.task("connect", rule, timeout_s)
 
-    def facts(self, timeout_s: float) -> Steps[BackendFacts]:
+    async def facts(self, timeout_s: float, wait: Wait) -> BackendFacts:
         def rule(task: Task[BackendFacts]) -> Rule[BackendFacts]:
             yield from self.documents.read(ROOT)
             grants_in_s = yield from self.grace.left()
@@ -178,8 +175,7 @@ class StoreBackend(Backend):
                 yield from self._monitor.refresh()
             return BackendFacts(self.documents.store_time(), grants_in_s, self.loop.store.used)
 
-        facts: BackendFacts = yield self.task("connect", rule, timeout_s)
-        return facts
+        return await wait(self.task("connect", rule, timeout_s))
 
     # Methods that implement ``coordinator.records``.
 

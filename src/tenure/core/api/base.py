@@ -12,10 +12,12 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from tenure.core.backend import Backend, Page, Steps
+from tenure.core.requests import Requests
 from tenure.runtime.call_loop import Call
 from tenure.runtime.env import boot_clock, default_node_id
 from tenure.runtime.errors import UsageError, closed_error
 from tenure.runtime.forks import PerProcess
+from tenure.runtime.steps import without_loop
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -131,12 +133,19 @@ class ApiBase:
             raise closed_error(about)
         return backend, backend.timeout(timeout)
 
+    def _requests(self, about: str, timeout: object = None) -> Requests:
+        """Like ``_open``, for a coroutine that serves both the blocking and the asyncio API."""
+        return Requests(*self._open(about, timeout), blocks=isinstance(self, BlockingApi))
+
 
 class BlockingApi(ApiBase):
-    """Base class of the blocking API. Methods must return the result of ``_run``, ``_run_steps`` or ``_list``."""
+    """Base class of the blocking API. Methods must return the result of ``_run``, ``_complete`` or ``_list``."""
 
     def _run(self, call: Call[T]) -> T:
         return self._backend.run(call)
+
+    def _complete(self, work: Coroutine[Any, Any, T]) -> T:
+        return without_loop(work)
 
     def _run_steps(self, steps: Steps[T]) -> T:
         advance: Callable[[], Call[Any]] = functools.partial(next, steps)
@@ -166,6 +175,9 @@ class AsyncApi(ApiBase):
 
     async def _run(self, call: Call[T]) -> T:
         return await self._backend.run_async(call)
+
+    def _complete(self, work: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:
+        return work
 
     async def _run_steps(self, steps: Steps[T]) -> T:
         advance: Callable[[], Call[Any]] = functools.partial(next, steps)

@@ -16,14 +16,12 @@ from tenure.core.api.lease_set import AsyncLeaseSet, LeaseSet
 from tenure.core.api.members import AsyncGroupMembers, GroupMembers
 from tenure.core.api.records import AsyncRecords, Records
 from tenure.core.api.watch import AsyncWatch, LeaseFeed, Watch
-from tenure.core.backend import CLOSE_LIMIT_S, Backend, Steps
+from tenure.core.backend import CLOSE_LIMIT_S, Backend
 from tenure.core.promises import Promises
 from tenure.core.values import ClusterStatus, LeaderGroupState, LeaderState, LeaseInfo, LeasePeriod
-from tenure.runtime.steps import settled
 
 Self = TypeVar("Self", bound="BaseCoordinator")
 AsyncSelf = TypeVar("AsyncSelf", bound="AsyncBaseCoordinator")
-T = TypeVar("T")
 W = TypeVar("W", Watch, AsyncWatch)
 
 
@@ -167,7 +165,7 @@ class BaseCoordinator(CandidateApi):
             Unavailable: the backend did not respond in time.
             ProtocolError: the server uses an incompatible protocol.
         """
-        return self._run_steps(_leader_state(self, name, consistent, timeout))
+        return self._complete(_leader_state(self, name, consistent, timeout))
 
     def group_state(
         self, name: str, *, consistent: bool = False, timeout: arguments.Seconds | None = None
@@ -194,8 +192,8 @@ class BaseCoordinator(CandidateApi):
 
         ``timeout`` applies to each page of events. Raises the same errors as ``state``.
         """
-        backend, timeout_s = self._open("lease_history", timeout)
-        return self._run_steps(backend.lease_history(arguments.name(name), timeout_s))
+        requests = self._requests("lease_history", timeout)
+        return self._complete(requests.backend.lease_history(arguments.name(name), requests.timeout_s, requests.wait))
 
     def ready(self, *, timeout: arguments.Seconds | None = None) -> bool:
         """Return whether the backend can currently grant leases, according to the server this client is connected to.
@@ -249,7 +247,7 @@ class BaseCoordinator(CandidateApi):
             Unavailable: the backend did not respond in time.
             ProtocolError: the server uses an incompatible protocol.
         """
-        return self._run_steps(_open_watch(self, Watch, prefix, after, extended, timeout))
+        return self._complete(_open_watch(self, Watch, prefix, after, extended, timeout))
 
     def revoke(
         self,
@@ -465,7 +463,7 @@ class AsyncBaseCoordinator(AsyncCandidateApi):
         timeout: arguments.Seconds | None = None,
     ) -> AsyncWatch:
         """See ``Coordinator.watch``: ``async for event in await coordinator.aio.watch()``."""
-        return await self._run_steps(_open_watch(self, AsyncWatch, prefix, after, extended, timeout))
+        return await _open_watch(self, AsyncWatch, prefix, after, extended, timeout)
 
     @property
     def members(self) -> AsyncGroupMembers:
@@ -496,25 +494,20 @@ class AsyncBaseCoordinator(AsyncCandidateApi):
 AnyCoordinator = BaseCoordinator | AsyncBaseCoordinator
 
 
-async def run_steps(coordinator: AnyCoordinator, about: str, steps: Callable[..., Steps[T]], *args: object) -> T:
-    """Run ``steps(backend, timeout_s, *args)``. With a blocking coordinator, this never suspends."""
-    result: T = await settled(coordinator._run_steps(steps(*coordinator._open(about, None), *args)))
-    return result
-
-
-def _leader_state(api: ApiBase, name: str, consistent: object, timeout: object) -> Steps[LeaderState]:
-    backend, timeout_s = api._open("state", timeout)
-    group: LeaderGroupState = yield backend.state(
-        arguments.name(name), arguments.flag(consistent, "consistent"), timeout_s
-    )
+async def _leader_state(api: ApiBase, name: str, consistent: object, timeout: object) -> LeaderState:
+    requests = api._requests("state", timeout)
+    group = await requests.state(arguments.name(name), consistent=arguments.flag(consistent, "consistent"))
     leader = group.leaders[0] if group.leaders else None
     return LeaderState(name, name, "held" if leader else "free", leader, group.waiters, group.waiting)
 
 
-def _open_watch(
+async def _open_watch(
     api: ApiBase, kind: type[W], prefix: object, after: object, extended: object, timeout: object
-) -> Steps[W]:
+) -> W:
     checked, after_sequence, include_extended = arguments.watch_spec(prefix, after, extended)
-    backend, timeout_s = api._open("watch", timeout)
-    position: int = (yield backend.newest_event(timeout_s)) if after_sequence is None else after_sequence
+    requests = api._requests("watch", timeout)
+    backend = requests.backend
+    position = (
+        await requests.wait(backend.newest_event(requests.timeout_s)) if after_sequence is None else after_sequence
+    )
     return kind(backend, LeaseFeed(backend, checked, position, include_extended))

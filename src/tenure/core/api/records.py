@@ -10,7 +10,7 @@ from tenure.core import arguments
 from tenure.core.api.base import AsyncApi, BlockingApi, async_listing, async_method
 from tenure.core.api.lease import AsyncLease, Lease, LeaseBase
 from tenure.core.api.watch import AsyncRecordWatch, RecordWatch
-from tenure.core.backend import Backend, RecordItem, Steps, Write
+from tenure.core.backend import Backend, RecordItem, Write
 from tenure.core.lease_state import LeaseState
 from tenure.core.limits import ELECTION_RECORDS
 from tenure.core.values import Record
@@ -22,24 +22,28 @@ def _write(
     api: BlockingApi, key: object, value: bytes | None, lease: object, expected_version: object, timeout: object
 ) -> Any:
     operation = "delete" if value is None else "put"
-    backend, timeout_s = api._open(operation, timeout)
+    requests = api._requests(operation, timeout)
     write = Write(arguments.name(key, "key"), value, _writer(lease), arguments.expected_version(expected_version))
 
-    def conditional(expected: int) -> Steps[Any]:
+    async def conditional(expected: int) -> Any:
         try:
-            return (yield backend.write_record(write, timeout_s))
+            return await requests.write_record(write)
         except FencedError as error:
             if not error._bound_to_other_name:
                 raise
             # Backends check the lease name before the version. If the version has changed too, the writer simply lost a
             # race, so report a version conflict.
-            found = yield backend.read_record(write.key, timeout_s)
+            found = await requests.read_record(write.key)
             if (version := found.version if found else 0) != expected:
                 raise version_error(f"{operation} {write.key.decode()!r}", expected, version) from None
             raise
 
     expected = write.expected_version
-    return api._run_steps(conditional(expected)) if expected else api._run(backend.write_record(write, timeout_s))
+    return (
+        api._complete(conditional(expected))
+        if expected
+        else api._run(requests.backend.write_record(write, requests.timeout_s))
+    )
 
 
 def _writer(lease: object) -> LeaseState | None:
@@ -159,7 +163,7 @@ class Records(BlockingApi):
         this call, and possibly later ones. Raises the same errors as ``get``.
         """
         checked = arguments.prefix(prefix)
-        (backend, timeout_s) = self._open("list", timeout)
+        backend, timeout_s = self._open("list", timeout)
         return self._list(lambda cursor: backend.records(checked, cursor, timeout_s), partial(_is_shown, checked))
 
     def watch(self, prefix: str = "") -> RecordWatch:

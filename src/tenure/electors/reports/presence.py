@@ -12,21 +12,21 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import weakref
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Coroutine
 from functools import partial
 from itertools import chain
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from tenure.core import arguments
 from tenure.core.api.coordinator import AnyCoordinator
 from tenure.core.backend import Backend, Write
+from tenure.core.requests import Requests
 from tenure.core.values import Outcome
 from tenure.electors.context import AnyLease
 from tenure.electors.options import ElectionOptions
 from tenure.electors.reports import records as reports
 from tenure.electors.reports.records import ElectionEntry, Failures, Heading, Kind, Term, TermEnd
 from tenure.runtime import logs
-from tenure.runtime.call_loop import Call, CallLoop
 from tenure.runtime.env import Timer
 from tenure.runtime.errors import CoordinationError, VersionConflictError
 
@@ -46,62 +46,15 @@ TIDY_REPORTS_MAX: Final = 8
 # Smaller changes of the difference to the backend's clock are ignored, so that an event keeps its published time.
 OFFSET_TOLERANCE_S: Final = 0.5
 
-T = TypeVar("T")
-# Like ``Steps``, but it yields None to let the I/O thread do other work.
-Work = Generator[Call[Any] | None, Any, T]
 OnStepDown = Callable[[float], object]
 
 
-class _Driver:
-    """Runs one ``Work`` at a time on the I/O thread, as the ``Waiter`` of its calls."""
-
-    reads = False
-
-    def __init__(self, loop: CallLoop) -> None:
-        self._loop = loop
-        self._work: Work[None] | None = None
-        self._call: Any = None
-
-    @property
-    def busy(self) -> bool:
-        return self._work is not None
-
-    def start(self, work: Work[None]) -> None:
-        self._work = work
-        self._advance(None, None)
-
-    def cancel(self) -> None:
-        """Abandon the work for good."""
-        call, self._work, self._call = self._call, None, None
-        if call is not None:
-            call.give_up()
-
-    def finish(self, value: Any, error: BaseException | None = None) -> bool:
-        self._loop.run_or_post(self._advance, value, error)
-        return True
-
-    def _advance(self, value: Any, error: BaseException | None) -> None:
-        self._call = None
-        while self._work is not None and not self._loop.stopped:
-            try:
-                call: Any = self._work.send(value) if error is None else self._work.throw(error)
-            except StopIteration:
-                break
-            except Exception:
-                log.exception("election.publish_crashed")
-                break
-            # A closing coordinator stops as soon as no call is in flight, so the last write must not pause.
-            if call is not None:
-                self._call = call
-                call.waiter = self
-                call.background = not self._loop.closing
-                call.begin()
-                return
-            if not self._loop.closing:
-                self._loop.wake_soon(lambda: self._advance(None, None))
-                return
-            value = error = None
-        self._work = None
+def _log_crash(task: asyncio.Task[None]) -> None:
+    try:
+        if not task.cancelled():
+            task.result()
+    except Exception:
+        log.exception("election.publish_crashed")
 
 
 class _Seat:
@@ -195,7 +148,7 @@ class Presence:
         self.uses: dict[str, ElectionEntry] = {}
         self._uses_changed = False
         self._changed = False
-        self._writer = _Driver(self.loop)
+        self._writer: asyncio.Task[None] | None = None
         self._timer: Timer | None = None
         self._due = float("inf")
         self._next_write = float("-inf")
@@ -207,7 +160,7 @@ class Presence:
         self._epoch = 0
         self._granting = 0.0
         self._leading: dict[tuple[str, int], OnStepDown] = {}
-        self._poller = _Driver(self.loop)
+        self._poller: asyncio.Task[None] | None = None
         self._poll_timer: Timer | None = None
 
     def post(self, work: Callable[..., object], *args: object) -> None:
@@ -245,10 +198,22 @@ class Presence:
         self._changed = True
         self._publish_in(0.0)
 
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = self.loop.spawn(work, "tenure elections")
+        task.add_done_callback(_log_crash)
+        return task
+
+    async def _pause(self) -> None:
+        """Let the I/O thread do other work. Unlike ``asyncio.sleep(0)``, this is visible to a ``ManualClock``."""
+        if not self.loop.closing:
+            resumed = asyncio.Event()
+            self.loop.wake_soon(resumed.set)
+            await resumed.wait()
+
     def _publish_in(self, delay_s: float) -> None:
         now = self.loop.clock()
         due = max(now + delay_s, self._next_write)
-        if self._writer.busy or due >= self._due:
+        if (self._writer is not None and not self._writer.done()) or due >= self._due:
             return
         if self._timer is not None:
             self._timer.cancel()
@@ -262,12 +227,12 @@ class Presence:
         self._timer = None
         self._due = float("inf")
         if (backend := self._backend()) is not None and not self.loop.closing:
-            self._writer.start(self._publish(backend))
+            self._writer = self._spawn(self._publish(Requests(backend, backend.timeout_s, background=True)))
 
-    def _publish(self, backend: Backend) -> Work[None]:
+    async def _publish(self, requests: Requests) -> None:
         loop = self.loop
         try:
-            yield from self._write(backend)
+            await self._write(requests)
             self._failing = False
             self._next_write = max(self._next_write, loop.clock() - (WRITE_BURST - 1) * WRITE_GAP_S) + WRITE_GAP_S
         except CoordinationError as error:
@@ -288,94 +253,93 @@ class Presence:
     def _is_active(self) -> bool:
         return any(seat.entry.active for seat in self._seats.values())
 
-    def _write(self, backend: Backend) -> Work[None]:
+    async def _write(self, requests: Requests) -> None:
         clock = self.loop.clock
         if clock() >= self._next_tidy:
-            more = yield from self._tidy(backend)
+            more = await self._tidy(requests)
             self._next_tidy = clock() + (reports.HEARTBEAT_S if more else TIDY_EVERY_S)
-        if self._epoch != backend.epoch_changes() or clock() - self._written_at > reports.SILENT_S:
-            self._epoch = backend.epoch_changes()
+        if self._epoch != requests.backend.epoch_changes() or clock() - self._written_at > reports.SILENT_S:
+            self._epoch = requests.backend.epoch_changes()
             self._granting = 0.0
-        if not self._granting and self._is_active() and (yield backend.ready(backend.timeout_s)):
+        if not self._granting and self._is_active() and await requests.ready():
             self._granting = clock()
-        yield from self._write_report(backend, backend.timeout_s)
+        await self._write_report(requests)
         self._written_at = clock()
-        yield from self._read_clock(backend, backend.timeout_s)
+        await self._read_clock(requests)
 
-    def _read_clock(self, backend: Backend, timeout_s: float) -> Work[float]:
-        now = yield from reports.backend_time(backend, timeout_s)
+    async def _read_clock(self, requests: Requests) -> float:
+        now = await reports.backend_time(requests)
         if abs(now - self.loop.clock() - self._offset) > OFFSET_TOLERANCE_S:
             self._offset = now - self.loop.clock()
         return now
 
-    def _entries(self) -> Work[list[ElectionEntry]]:
+    async def _entries(self) -> list[ElectionEntry]:
         self._changed = self._uses_changed = False
         now = self.loop.clock()
         entries = []
         for number, seat in enumerate(list(self._seats.values()), 1):
             entries.append(reports.shifted(seat.current(now), self._offset))
             if not number % reports.ENTRIES_PER_TURN:
-                yield None
+                await self._pause()
         return [*entries, *(reports.shifted(each, self._offset) for each in self.uses.copy().values())]
 
-    def _write_report(self, backend: Backend, timeout_s: float) -> Work[None]:
-        entries = reports.worth_keeping((yield from self._entries()))
+    async def _write_report(self, requests: Requests) -> None:
+        entries = reports.worth_keeping(await self._entries())
         at = self.loop.clock() + self._offset
         granting = self._granting and self._granting + self._offset
         heading = Heading(reports.FORMAT, round(at, 3), self.loop.closing, round(granting, 3))
-        value = yield from reports.encoded(heading, entries)
+        value = await reports.encoded(heading, entries, self._pause)
         self._has_record = True
-        yield backend.write_record(Write(self._key, value, None, None), timeout_s)
+        await requests.write_record(Write(self._key, value, None, None))
 
-    def _tidy(self, backend: Backend) -> Work[bool]:
+    async def _tidy(self, requests: Requests) -> bool:
         """Move some reports of ended processes into the past, and return whether more remain."""
-        timeout_s = backend.timeout_s
-        found = yield from reports.list_reports(backend, timeout_s)
-        now = yield from self._read_clock(backend, timeout_s)
+        found = await reports.list_reports(requests)
+        now = await self._read_clock(requests)
         over = [each for each in found if each.key != self._key and each.is_over(now)]
         if moved := over[:TIDY_REPORTS_MAX]:
             # A conflict means that another process is doing the same, or that the report's process has come back.
             with contextlib.suppress(VersionConflictError):
-                past = yield backend.read_record(reports.PAST, timeout_s)
+                past = await requests.read_record(reports.PAST)
                 entries = chain.from_iterable(each.entries(now) for each in moved)
-                if value := (yield from reports.with_past(past, entries, now)):
-                    yield backend.write_record(reports.replacing(reports.PAST, past, value), timeout_s)
+                if value := await reports.with_past(past, entries, now, self._pause):
+                    await requests.write_record(reports.replacing(reports.PAST, past, value))
                     for each in moved:
-                        yield backend.write_record(Write(each.key, None, None, each.version, purge=True), timeout_s)
+                        await requests.write_record(Write(each.key, None, None, each.version, purge=True))
         return len(over) > len(moved)
 
     def close(self) -> None:
         """Publish that all participants have closed. The coordinator calls this when it starts to close."""
-        self._writer.cancel()
-        self._poller.cancel()
-        for timer in (self._timer, self._poll_timer):
-            if timer is not None:
-                timer.cancel()
+        for pending in (self._writer, self._poller, self._timer, self._poll_timer):
+            if pending is not None:
+                pending.cancel()
+        # The traceback of a cancelled task would keep the backend alive.
+        self._writer = self._poller = None
         for seat in self._seats.values():
             if seat.entry.active:
                 seat.close(self.loop.clock())
         backend = self._backend()
         if backend is not None and not self._failing and not self.loop.error():
-            _Driver(self.loop).start(self._write_last(backend))
+            self.loop.last_tasks.append(self._spawn(self._write_last(backend)))
 
-    def _write_last(self, backend: Backend) -> Work[None]:
+    async def _write_last(self, backend: Backend) -> None:
         until = self.loop.clock() + LAST_WRITE_S
 
-        def left_s() -> float:
-            return max(0.001, until - self.loop.clock())
+        def in_time_left() -> Requests:
+            return Requests(backend, max(0.001, until - self.loop.clock()))
 
         with contextlib.suppress(CoordinationError):
             if self._has_record:
-                yield from self._write_report(backend, LAST_WRITE_S)
+                await self._write_report(Requests(backend, LAST_WRITE_S))
                 return
             while self.loop.clock() < until:
-                past = yield backend.read_record(reports.PAST, left_s())
-                now = yield from self._read_clock(backend, left_s())
+                past = await in_time_left().read_record(reports.PAST)
+                now = await self._read_clock(in_time_left())
                 # The time for encoding does not count, or a busy machine could never add to a long past.
-                timeout_s = left_s()
+                requests = in_time_left()
                 with contextlib.suppress(VersionConflictError):
-                    if added := (yield from reports.with_past(past, (yield from self._entries()), now)):
-                        yield backend.write_record(reports.replacing(reports.PAST, past, added), timeout_s)
+                    if added := (await reports.with_past(past, await self._entries(), now)):
+                        await requests.write_record(reports.replacing(reports.PAST, past, added))
                     return
 
     def watch(self, name: str, token: int, on_step_down: OnStepDown) -> None:
@@ -393,12 +357,12 @@ class Presence:
         self._poll_timer = None
         if self._leading and (backend := self._backend()) is not None:
             self._plan_poll()
-            if not self._poller.busy:
-                self._poller.start(self._poll(backend))
+            if self._poller is None or self._poller.done():
+                self._poller = self._spawn(self._poll(Requests(backend, backend.timeout_s, background=True)))
 
-    def _poll(self, backend: Backend) -> Work[None]:
+    async def _poll(self, requests: Requests) -> None:
         with contextlib.suppress(CoordinationError):
-            for each in reports.step_downs_in((yield backend.read_record(reports.STEP_DOWNS, backend.timeout_s))):
+            for each in reports.step_downs_in(await requests.read_record(reports.STEP_DOWNS)):
                 if on_step_down := self._leading.pop((each.name, each.token), None):
                     log.info("election.step_down name=%s token=%d aside_s=%g", *each)
                     # The leader's event loop may have been closed.

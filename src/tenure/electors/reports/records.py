@@ -18,13 +18,14 @@ import json
 import re
 import zlib
 from collections import Counter
-from collections.abc import Generator, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from itertools import chain
-from typing import Any, Final, Literal, NamedTuple, TypeVar
+from typing import Final, Literal, NamedTuple
 
-from tenure.core.backend import Backend, Steps, Write
+from tenure.core.backend import Write
 from tenure.core.codec import MALFORMED, Codec
 from tenure.core.limits import ELECTION_RECORDS, RECORD_VALUE_MAX_BYTES
+from tenure.core.requests import Requests
 from tenure.core.values import Record
 from tenure.runtime.errors import Unavailable
 
@@ -52,7 +53,6 @@ ENTRIES_PER_TURN: Final = 50
 _HEADING_MAX_BYTES: Final = 256
 _BODY_MAX_BYTES: Final = 1 << 24
 
-T = TypeVar("T")
 Kind = Literal["latch", "supervisor", "elector"]
 TermEnd = Literal["", "planned", "lost", "failed"]
 
@@ -182,15 +182,21 @@ class ElectionReport(NamedTuple):
                 yield entry
 
 
-def encoded(heading: Heading, entries: Sequence[ElectionEntry]) -> Generator[None, Any, bytes]:
-    """Return a report that fits in a record. Pass the most important entries first. Yields where it may pause."""
+async def _no_pause() -> None:
+    """Long computations need to pause only on the I/O thread."""
+
+
+async def encoded(
+    heading: Heading, entries: Sequence[ElectionEntry], pause: Callable[[], Awaitable[None]] = _no_pause
+) -> bytes:
+    """Return a report that fits in a record. Pass the most important entries first."""
     shortened = False
     while True:
         packer = zlib.compressobj()
         body = b""
         for start in range(0, len(entries), ENTRIES_PER_TURN):
             if start:
-                yield None
+                await pause()
             lines = (_dumps(_ENTRY.dump(entry)) + "\n" for entry in entries[start : start + ENTRIES_PER_TURN])
             body += packer.compress("".join(lines).encode())
         body += packer.flush()
@@ -201,15 +207,6 @@ def encoded(heading: Heading, entries: Sequence[ElectionEntry]) -> Generator[Non
         else:
             entries = [*entries[:DETAILED_ENTRIES], *map(_brief, entries[DETAILED_ENTRIES:])]
             shortened = True
-
-
-def without_pauses(work: Generator[None, Any, T]) -> T:
-    try:
-        while True:
-            next(work)
-    except StopIteration as end:
-        value: T = end.value
-        return value
 
 
 def _brief(entry: ElectionEntry) -> ElectionEntry:
@@ -315,7 +312,9 @@ def _varied(entries: list[ElectionEntry], limit: int) -> list[ElectionEntry]:
     return sorted(entries, key=turn)[:limit]
 
 
-def with_past(past: Record | None, entries: Iterable[ElectionEntry], now: float) -> Generator[None, Any, bytes | None]:
+async def with_past(
+    past: Record | None, entries: Iterable[ElectionEntry], now: float, pause: Callable[[], Awaitable[None]] = _no_pause
+) -> bytes | None:
     """Return the record of the past with ``entries`` added, or None if this release cannot read that record."""
     report = None if past is None else ElectionReport.of(PAST, past)
     if past is not None and report is None:
@@ -324,9 +323,9 @@ def with_past(past: Record | None, entries: Iterable[ElectionEntry], now: float)
     for number, entry in enumerate(chain(report.entries(now) if report else (), entries), 1):
         by_name[entry.name] = merged((by_name[entry.name], entry)) if entry.name in by_name else entry
         if not number % ENTRIES_PER_TURN:
-            yield None
+            await pause()
     heading = Heading(FORMAT, round(now, 3), ended=True)
-    return (yield from encoded(heading, worth_keeping(by_name.values())))
+    return await encoded(heading, worth_keeping(by_name.values()), pause)
 
 
 def replacing(key: bytes, record: Record | None, value: bytes) -> Write:
@@ -345,21 +344,17 @@ def encoded_step_downs(requests: Iterable[StepDown]) -> bytes:
     return _dumps([_STEP_DOWN.dump(each) for each in requests]).encode()
 
 
-def list_reports(backend: Backend, timeout_s: float) -> Steps[list[ElectionReport]]:
+async def list_reports(requests: Requests) -> list[ElectionReport]:
     """Read the reports of all processes."""
-    reports = []
-    cursor = None
-    while True:
-        page, cursor = yield backend.records(PROCESSES, cursor, timeout_s)
-        reports += [report for key, record in page if (report := ElectionReport.of(key.encode(), record))]
-        if cursor is None:
-            return reports
+    records = await requests.records(PROCESSES)
+    return [report for key, record in records if (report := ElectionReport.of(key.encode(), record))]
 
 
-def backend_time(backend: Backend, timeout_s: float) -> Steps[float]:
+async def backend_time(requests: Requests) -> float:
     """Return the time on the backend's clock, if it has one. Call this after a request has succeeded."""
+    backend = requests.backend
     if backend.limits_records and backend.known_losses() is None:
         # A Raft group reports its clock together with its losses.
         with contextlib.suppress(Unavailable):
-            yield backend.losses(timeout_s)
+            await requests.losses()
     return backend.server_wall() or backend.loop.wall()

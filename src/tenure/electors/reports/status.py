@@ -15,13 +15,14 @@ from datetime import datetime
 from typing import Final, Literal, NamedTuple
 
 from tenure.core import arguments
-from tenure.core.api.coordinator import AnyCoordinator, run_steps
-from tenure.core.backend import Backend, Steps
+from tenure.core.api.coordinator import AnyCoordinator
 from tenure.core.limits import ASIDE_MAX_S
+from tenure.core.requests import Requests
 from tenure.core.values import LeaderInfo, LeaseInfo, Record, moment
 from tenure.electors.reports import records as reports
 from tenure.electors.reports.records import ElectionEntry, ElectionReport, Heading, Kind, StepDown, Term
 from tenure.runtime.errors import CoordinationError, UsageError, VersionConflictError
+from tenure.runtime.steps import without_loop
 
 # The leases of all elections are read with at most this many listings, each of a common prefix of their names.
 LEASE_LISTINGS_MAX: Final = 8
@@ -100,23 +101,19 @@ class _Election(NamedTuple):
 async def read_elections(coordinator: AnyCoordinator, prefix: str = "") -> list[ElectionStatus]:
     """Return the elections whose names begin with ``prefix``, sorted by name. Raises the errors of ``leases``."""
     arguments.prefix(prefix)
-    found, _ = await run_steps(coordinator, "elections", election_steps, lambda entry: entry.name.startswith(prefix))
+    found, _ = await read_chosen(coordinator._requests("elections"), lambda entry: entry.name.startswith(prefix))
     return found
 
 
-def election_steps(
-    backend: Backend, timeout_s: float, wanted: Callable[[ElectionEntry], bool]
-) -> Steps[tuple[list[ElectionStatus], float]]:
+async def read_chosen(
+    requests: Requests, wanted: Callable[[ElectionEntry], bool]
+) -> tuple[list[ElectionStatus], float]:
     """Read the ``wanted`` elections, and the time on the backend's clock."""
-    elections, now = yield from _read_reports(backend, timeout_s)
+    elections, now = await _read_reports(requests)
     chosen = [each for _, each in sorted(elections.items()) if wanted(each.entry)]
     leases: list[LeaseInfo] = []
     for prefix in _prefixes([each.entry.name for each in chosen]):
-        page, cursor = yield backend.leases(prefix.encode(), None, timeout_s)
-        leases += page
-        while cursor is not None:
-            page, cursor = yield backend.leases(prefix.encode(), cursor, timeout_s)
-            leases += page
+        leases += await requests.leases(prefix.encode())
     leases.sort(key=lambda lease: (lease.name, lease.slot))
     names = [lease.name for lease in leases]
 
@@ -128,13 +125,13 @@ def election_steps(
     return [_status(each, held(each.entry), now) for each in chosen], now
 
 
-def _read_reports(backend: Backend, timeout_s: float) -> Steps[tuple[dict[str, _Election], float]]:
-    found = yield from reports.list_reports(backend, timeout_s)
+async def _read_reports(requests: Requests) -> tuple[dict[str, _Election], float]:
+    found = await reports.list_reports(requests)
     # Read the past last, because a report is added to it before being deleted.
-    past = yield backend.read_record(reports.PAST, timeout_s)
-    now = yield from reports.backend_time(backend, timeout_s)
+    past = await requests.read_record(reports.PAST)
+    now = await reports.backend_time(requests)
     by_name: dict[str, list[tuple[ElectionEntry, Heading]]] = defaultdict(list)
-    for report in filter(None, [*found, past and ElectionReport.of(reports.PAST, past)]):
+    for report in filter(None, [*found, ElectionReport.of(reports.PAST, past) if past else None]):
         for entry in report.entries(now):
             by_name[entry.name].append((entry, report.heading))
     elections = {}
@@ -255,14 +252,9 @@ async def request_step_down(
     arguments.name(name)
     arguments.slot(slot)
     aside_ms = arguments.duration_ms(aside_s, "aside_s", 0, ASIDE_MAX_S * 1000)
-    return await run_steps(coordinator, "elections", _request_step_down, name, slot, node_id, aside_ms / 1000)
-
-
-def _request_step_down(
-    backend: Backend, timeout_s: float, name: str, slot: int | None, node_id: str | None, aside_s: float
-) -> Steps[LeaderInfo]:
-    elections, _ = yield from _read_reports(backend, timeout_s)
-    group = yield backend.state(name.encode(), True, timeout_s)
+    requests = coordinator._requests("elections")
+    elections, _ = await _read_reports(requests)
+    group = await requests.state(name.encode())
     election = elections.get(name)
     if election is not None and election.entry.kind == "supervisor":
         raise ElectionRefused(f"{name!r} is a supervisor, not a latch", "to move its keys, close it in that process")
@@ -277,7 +269,7 @@ def _request_step_down(
         raise ElectionRefused(
             f"{name!r} has no standby that could take over from {leader.node_id}", "start another participant first"
         )
-    yield from _replace_request(backend, timeout_s, name, leader.token, [StepDown(name, leader.token, aside_s)])
+    await _replace_request(requests, name, leader.token, [StepDown(name, leader.token, aside_ms / 1000)])
     return leader
 
 
@@ -294,15 +286,15 @@ def _selected(name: str, leaders: Sequence[LeaderInfo], slot: int | None, node_i
 
 async def withdraw_step_down(coordinator: AnyCoordinator, name: str, token: int) -> None:
     """Remove a request. A leader that has already seen it still steps down."""
-    await run_steps(coordinator, "elections", _replace_request, name, token, [])
+    await _replace_request(coordinator._requests("elections"), name, token, [])
 
 
-def _replace_request(backend: Backend, timeout_s: float, name: str, token: int, new: list[StepDown]) -> Steps[None]:
+async def _replace_request(requests: Requests, name: str, token: int, new: list[StepDown]) -> None:
     def changed(record: Record | None) -> bytes:
         others = [each for each in reports.step_downs_in(record) if (each.name, each.token) != (name, token)]
         return reports.encoded_step_downs([*others, *new][-STEP_DOWNS_KEPT:])
 
-    return _update(backend, timeout_s, reports.STEP_DOWNS, changed)
+    await _update(requests, reports.STEP_DOWNS, changed)
 
 
 async def forget_election(coordinator: AnyCoordinator, name: str) -> None:
@@ -312,11 +304,8 @@ async def forget_election(coordinator: AnyCoordinator, name: str) -> None:
         ElectionRefused: there is no such election, or it still has participants.
     """
     arguments.name(name)
-    await run_steps(coordinator, "elections", _forget, name)
-
-
-def _forget(backend: Backend, timeout_s: float, name: str) -> Steps[None]:
-    elections, now = yield from _read_reports(backend, timeout_s)
+    requests = coordinator._requests("elections")
+    elections, now = await _read_reports(requests)
     if name not in elections:
         raise ElectionRefused(f"there is no election named {name!r}", "check the name")
     entry, running = elections[name]
@@ -328,17 +317,17 @@ def _forget(backend: Backend, timeout_s: float, name: str) -> Steps[None]:
 
     def changed(past: Record | None) -> bytes:
         mark = ElectionEntry(name, entry.kind, at=entry.at, forgotten=entry.at)
-        value = reports.without_pauses(reports.with_past(past, [mark], now))
+        value = without_loop(reports.with_past(past, [mark], now))
         if value is None:
             raise UsageError("the list of elections was written by a later release of tenure", "upgrade this process")
         return value
 
-    yield from _update(backend, timeout_s, reports.PAST, changed)
+    await _update(requests, reports.PAST, changed)
 
 
-def _update(backend: Backend, timeout_s: float, key: bytes, changed: Callable[[Record | None], bytes]) -> Steps[None]:
+async def _update(requests: Requests, key: bytes, changed: Callable[[Record | None], bytes]) -> None:
     while True:
-        record = yield backend.read_record(key, timeout_s)
+        record = await requests.read_record(key)
         with contextlib.suppress(VersionConflictError):
-            yield backend.write_record(reports.replacing(key, record, changed(record)), timeout_s)
+            await requests.write_record(reports.replacing(key, record, changed(record)))
             return

@@ -19,6 +19,7 @@ from tenure.core.api.coordinator import AnyCoordinator, BaseCoordinator
 from tenure.core.api.lease import AsyncLease
 from tenure.core.backend import Backend, Page, Write
 from tenure.core.index import TAKE_MAX, WANTS_MAX, Indexed, Position, QueueSize, Taken, Want
+from tenure.core.requests import all_pages
 from tenure.core.values import LeaseInfo, Record
 from tenure.electors.context import AnyLease
 from tenure.jobs.model.codec import S, Stored, Unreadable, decode, encode
@@ -191,14 +192,7 @@ class BackendAccess:
     async def _all_pages(
         self, make: Callable[[Backend, Any, float], Call[Page[T]]], limit: float = math.inf
     ) -> list[T]:
-        """Read the pages of a listing until it ends, or has at least ``limit`` entries."""
-        found: list[T] = []
-        cursor = None
-        while True:
-            items, cursor = await self._call(lambda backend, timeout_s, at=cursor: make(backend, at, timeout_s))  # type: ignore[misc]  # mypy cannot infer a default
-            found += items
-            if cursor is None or len(found) >= limit:
-                return found
+        return await all_pages(lambda at: self._call(lambda backend, timeout_s: make(backend, at, timeout_s)), limit)
 
     async def _records(self, prefix: str, limit: float = math.inf) -> list[tuple[str, Record]]:
         return await self._all_pages(

@@ -12,7 +12,6 @@ from weakref import WeakKeyDictionary
 
 import tenure.jobs.storage.keys as keys
 import tenure.jobs.storage.queues as queues
-from tenure.core.api.coordinator import run_steps
 from tenure.core.backend import Backend, Loss, Write
 from tenure.core.index import TAKE_MAX, Position
 from tenure.core.values import LeaseInfo, LeasePeriod
@@ -41,6 +40,7 @@ from tenure.jobs.storage.encoding import UnreadableRecords, decode_run, encode_r
 from tenure.jobs.storage.keys import NOTIFY, name_slot
 from tenure.jobs.storage.messages import Message
 from tenure.runtime.errors import CoordinationError, Unavailable, VersionConflictError
+from tenure.runtime.steps import settled
 
 NOTIFY_KEYS: Final = 64
 CANCELLING_KEPT: Final = 100
@@ -513,10 +513,7 @@ class JobStorage(BackendAccess):
         """Return when a worker's lease ended, or 0 if the backend does not know."""
         if not self.backend.promises.watches:
             return 0.0
-        name = owner.name.encode()
-        periods: list[LeasePeriod] = await run_steps(
-            self.coordinator, "lease_history", lambda backend, timeout_s: backend.lease_history(name, timeout_s)
-        )
+        periods: list[LeasePeriod] = await settled(self.coordinator.lease_history(owner.name))
         return max((each.until.timestamp() for each in periods if each.token == owner.token and each.until), default=0)
 
     async def remove_worker(self, name: str, fingerprint: int = 0) -> None:
