@@ -74,7 +74,8 @@ def opener(
     timeout: arguments.Seconds,
     role: str,
     wait: bool,
-    discover: Discover = None,
+    discover: Discover,
+    node_id: str | None,
 ) -> Callable[[], RaftBackend]:
     """Check the arguments, and return a function that opens a client of these nodes. See ``tenure.connect``."""
     addresses = parse_endpoints(endpoints) if discover is None else []
@@ -93,4 +94,4 @@ def opener(
         # Create the marker that lets other processes detect this process's exit. Do it now, so that child processes
         # inherit it even if they are started before the first request.
         own_mark()
-    return functools.partial(open_client, connector, timeout=timeout_s, role=role)
+    return functools.partial(open_client, connector, timeout=timeout_s, role=role, node_id=node_id)

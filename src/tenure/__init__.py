@@ -31,6 +31,7 @@ __all__ = [
     "Lease",
     "LeaseLost",
     "LeaseLostError",
+    "Lock",
     "NonRetryableError",
     "NotDone",
     "NotLeaderError",
@@ -75,6 +76,7 @@ if TYPE_CHECKING:
     )
     from tenure.electors.leadership.leader_service import leader
     from tenure.jobs import NonRetryableError, NotDone, job, scheduled
+    from tenure.recipes.lock import Lock
     from tenure.runtime.errors import (
         CoordinationError,
         FencedError,
@@ -101,6 +103,7 @@ else:
             "electors.leadership.leader_service": "leader",
             "electors.results": "Elected Skipped ActionFailed LeaseLost",
             "jobs": "job NonRetryableError NotDone scheduled",
+            "recipes.lock": "Lock",
             "strategic.elector": "StrategicLeaderElector",
         },
     )

@@ -8,8 +8,8 @@ import contextlib
 import functools
 import os
 import re
-from collections.abc import Callable, Coroutine, Iterable
-from typing import TYPE_CHECKING, ParamSpec, cast
+from collections.abc import Callable, Coroutine, Generator, Iterable
+from typing import TYPE_CHECKING, Any, ParamSpec, cast
 
 from tenure._coordinator import AsyncCoordinator, Coordinator
 from tenure.core import arguments
@@ -48,6 +48,7 @@ def connect(
     *,
     discover: Discover = None,
     namespace: str | None = None,
+    node_id: str | None = None,
     secret: Secret = None,
     tls: Tls | None = None,
     timeout: arguments.Seconds = TIMEOUT_S,
@@ -69,6 +70,7 @@ def connect(
         discover: instead of ``target``, where to find the replicas of a managed Raft group, as for ``join``. If neither
             is given and ``TENURE_CONNECT`` is not set, it defaults to ``TENURE_DISCOVER``.
         namespace: separates applications that share a store. Defaults to the one in the URL, or ``"default"``.
+        node_id: the label that identifies this lease holder in listings and logs. Defaults to ``hostname:pid``.
         secret: Raft only. The group's shared secret, or a mapping from roles to secrets, from which the client picks
             the entry for ``role``. While a secret is being changed, pass ``[new, old]`` in its place.
         tls: Raft only. This client's certificate and key, and the certificate authority. By default TLS is off.
@@ -89,6 +91,8 @@ def connect(
         AuthenticationError: the store, or every Raft node, rejected the credentials.
         ProtocolError: every address responded, but none of them is a compatible tenure node.
     """
+    if node_id is not None:
+        arguments.node_id(node_id)
     target = lookup.unwrap(target)
     if target is not None and discover is not None:
         raise UsageError("a target and discover= cannot be used together", "pass only one of them")
@@ -107,12 +111,13 @@ def connect(
             raise UsageError(
                 "secret and tls only apply to Raft nodes", "put a store's credentials and TLS settings in its URL"
             )
-        return Coordinator(None, stores.opener(lookup.find(target, namespace), arguments.timeout_s(timeout), wait))
+        store = lookup.find(target, namespace)
+        return Coordinator(None, stores.opener(store, arguments.timeout_s(timeout), wait, node_id), node_id)
     if not is_raft_target(target):
         from tenure.cluster.local import open_local
 
         # Every local coordinator is already isolated from all others, so the namespace is ignored.
-        return Coordinator(open_local(None))
+        return Coordinator(open_local(node_id))
     if namespace is not None:
         raise UsageError("namespace only applies to stores", "on a Raft group, use for_tenant or prefix your names")
     from tenure.cluster.client.connect import opener
@@ -120,7 +125,7 @@ def connect(
     if from_environment:
         secret, tls = _credentials(secret, tls)
     addresses = cast("Iterable[str]", target)
-    return Coordinator(None, opener(addresses, secret, tls, timeout, role, wait, discover))
+    return Coordinator(None, opener(addresses, secret, tls, timeout, role, wait, discover, node_id), node_id)
 
 
 def _credentials(secret: Secret, tls: Tls | None) -> tuple[Secret, Tls | None]:
@@ -139,8 +144,34 @@ def _credentials(secret: Secret, tls: Tls | None) -> tuple[Secret, Tls | None]:
     return secret, tls
 
 
-def awaitable(start: Callable[P, Coordinator]) -> Callable[P, Coroutine[None, None, AsyncCoordinator]]:
-    """Wrap a blocking function that opens a coordinator as a coroutine function.
+class Opening(Coroutine[Any, Any, AsyncCoordinator]):
+    """A coroutine that opens a coordinator. Like a request of aiohttp, it also works in ``async with``."""
+
+    def __init__(self, coroutine: Coroutine[Any, Any, AsyncCoordinator]) -> None:
+        self._coroutine = coroutine
+
+    def send(self, value: Any) -> Any:
+        return self._coroutine.send(value)
+
+    def throw(self, *error: Any) -> Any:
+        return self._coroutine.throw(*error)
+
+    def close(self) -> None:
+        self._coroutine.close()
+
+    def __await__(self) -> Generator[Any, None, AsyncCoordinator]:
+        return self._coroutine.__await__()
+
+    async def __aenter__(self) -> AsyncCoordinator:
+        self._opened = await self._coroutine
+        return self._opened
+
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        await self._opened.__aexit__(kind, error, trace)
+
+
+def awaitable(start: Callable[P, Coordinator]) -> Callable[P, Opening]:
+    """Return the asyncio version of a blocking function that opens a coordinator.
 
     The function runs on its own daemon thread rather than in the loop's executor, because the loop and the interpreter
     wait for executor threads when they shut down.
@@ -170,11 +201,15 @@ def awaitable(start: Callable[P, Coordinator]) -> Callable[P, Coroutine[None, No
                 future.result()._close_soon(0.0)
             raise
 
-    started.__doc__ = (
+    @functools.wraps(start)
+    def opening(*args: P.args, **kwargs: P.kwargs) -> Opening:
+        return Opening(started(*args, **kwargs))
+
+    opening.__doc__ = (
         f"The asyncio version of ``{start.__name__}``. It takes the same arguments and returns an ``AsyncCoordinator``."
-        "\n\nIf the call is cancelled, the coordinator is closed as soon as it has been opened."
+        "\n\nAwait it, or use it in ``async with``. If that is cancelled, the coordinator is closed once it has opened."
     )
-    return started
+    return opening
 
 
 connect_async = awaitable(connect)

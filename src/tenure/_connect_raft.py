@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Iterable, Mapping
+from collections.abc import Generator, Iterable, Mapping
 from typing import Any
 
 from tenure._connect import awaitable
@@ -157,9 +157,15 @@ def local(*, node_id: str | None = None) -> Coordinator:
 join_async = awaitable(join)
 
 
-def local_async(*, node_id: str | None = None) -> AsyncCoordinator:
-    """The asyncio version of ``tenure.local``. It returns immediately, so do not await it."""
-    return local(node_id=node_id).aio
+class AwaitableCoordinator(AsyncCoordinator):
+    def __await__(self) -> Generator[None, None, AsyncCoordinator]:
+        yield from ()
+        return self.blocking.aio
+
+
+def local_async(*, node_id: str | None = None) -> AwaitableCoordinator:
+    """The asyncio version of ``tenure.local``. The coordinator is ready at once, so ``await`` is optional."""
+    return AwaitableCoordinator(local(node_id=node_id))
 
 
 def raft_of(coordinator: Coordinator) -> RaftBackend:

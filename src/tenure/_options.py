@@ -253,6 +253,7 @@ DISCOVER = Option(
     metavar="NAME:PORT",
     choice="target",
 )
+NODE_ID = Option("--node-id", "name of this lease holder in listings (default: HOST:PID)", str, metavar="NAME")
 TIMEOUT = Option("--timeout", "seconds to wait for a response from the backend", seconds(0.05, 3600), 5.0, metavar="S")
 
 
@@ -267,7 +268,7 @@ def log_level(default: str) -> Option:
     )
 
 
-CLIENT: tuple[Option, ...] = (CONNECT, DISCOVER, SECRET_FILE, *TLS, TIMEOUT, LOG_FORMAT, log_level("error"))
+CLIENT: tuple[Option, ...] = (CONNECT, DISCOVER, SECRET_FILE, *TLS, NODE_ID, TIMEOUT, LOG_FORMAT, log_level("error"))
 NODE: tuple[Option, ...] = (
     Option("--listen", "address to listen on, for nodes and clients", address, required=True, metavar="HOST:PORT"),
     Option(
@@ -342,7 +343,13 @@ def read_tls(args: argparse.Namespace) -> Tls | None:
 
 def client_arguments(args: argparse.Namespace) -> dict[str, Any]:
     """Return the keyword arguments of ``connect`` that the ``CLIENT`` options give."""
-    return {"discover": args.discover, "timeout": args.timeout, "secret": args.secret_file, "tls": read_tls(args)}
+    return {
+        "discover": args.discover,
+        "node_id": args.node_id,
+        "timeout": args.timeout,
+        "secret": args.secret_file,
+        "tls": read_tls(args),
+    }
 
 
 def open_coordinator(args: argparse.Namespace, *, admin: bool = False) -> Coordinator:

@@ -22,6 +22,7 @@ __all__ = [
     "LeaderLatch",
     "Lease",
     "Limit",
+    "Lock",
     "MigrationGate",
     "StrategicLeaderElector",
     "Supervisor",
@@ -54,6 +55,7 @@ if TYPE_CHECKING:
     from tenure.recipes import AsyncLimit as Limit
     from tenure.recipes import AsyncMigrationGate as MigrationGate
     from tenure.recipes import AsyncSupervisor as Supervisor
+    from tenure.recipes.lock import AsyncLock as Lock
     from tenure.strategic import AsyncStrategicLeaderElector as StrategicLeaderElector
 else:
     __getattr__ = lazy.loader(
@@ -70,6 +72,7 @@ else:
             "electors.leadership.leader_service": "leader=leader_async",
             "jobs.decorators": "job=job_async scheduled=scheduled_async",
             "recipes": "Limit=AsyncLimit MigrationGate=AsyncMigrationGate Supervisor=AsyncSupervisor",
+            "recipes.lock": "Lock=AsyncLock",
             "strategic": "StrategicLeaderElector=AsyncStrategicLeaderElector",
         },
     )

@@ -40,6 +40,7 @@ PRINTED: dict[str, dict[str, list[str]]] = {
     },
     "guarantees": {"promises": ["ready: True", "local has watches: True", "closed: True"]},
     "locks": {
+        "lock": ["holding order/17"],
         "one": ["holding import"],
         "asyncio": ["holding import"],
         "all": ["['account:1', 'account:2']", "account:2 alone: None"],

@@ -283,8 +283,8 @@ def test_invalid_arguments_are_rejected(tmp_path: Path) -> None:
         lambda: SQLiteSink(":memory:"),
         lambda: SQLiteSink(str(tmp_path / "x"), keep=0),
         lambda: SQLiteSink(str(tmp_path / "x"), keep_for=0.5),
-        lambda: tenure.LeaderElector(coordinator, listeners=[MemorySink()]),  # type: ignore[arg-type]
-        lambda: tenure.electors.ThreadLeaderElector(coordinator, listeners=[7]),  # type: ignore[arg-type]
+        lambda: tenure.LeaderElector(coordinator, listeners=[MemorySink()]),  # type: ignore[list-item]
+        lambda: tenure.electors.ThreadLeaderElector(coordinator, listeners=[7]),  # type: ignore[list-item]
     ]
     for make in wrong:
         with pytest.raises(UsageError):

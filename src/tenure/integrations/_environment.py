@@ -12,7 +12,18 @@ from typing import Any, Final, TypeAlias
 
 import tenure
 from tenure._coordinator import Coordinator
-from tenure._options import CLIENT, CONNECT, DISCOVER, NODE, Option, Parser, client_arguments, name_list, read_tls
+from tenure._options import (
+    CLIENT,
+    CONNECT,
+    DISCOVER,
+    NODE,
+    NODE_ID,
+    Option,
+    Parser,
+    client_arguments,
+    name_list,
+    read_tls,
+)
 from tenure.runtime.errors import UsageError
 from tenure.stores import lookup
 
@@ -20,7 +31,7 @@ from tenure.stores import lookup
 # None counts as unset.
 Settings: TypeAlias = Mapping[str, Any]
 
-_EMBEDDED: Final = (*NODE, Option("--node-process", "run the node in a child process"))
+_EMBEDDED: Final = (*NODE, NODE_ID, Option("--node-process", "run the node in a child process"))
 KEYS: Final = (
     "NAMESPACE",
     *dict.fromkeys(option.dest.upper() for option in (*CLIENT, *_EMBEDDED) if not option.dest.startswith("log_")),

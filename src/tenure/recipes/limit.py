@@ -173,6 +173,9 @@ class Limit:
         self._name = name
         self._slots: _Slots[Leading[Lease]] = _Slots()
 
+    def _leading(self) -> Leading[Lease]:
+        return self._electors.current().leading(self._name)
+
     def __call__(self, function: F) -> F:
         """Apply the limit to a plain function. A coroutine function raises UsageError; use ``AsyncLimit`` for it."""
         check_sync(function)
@@ -181,7 +184,7 @@ class Limit:
         def limited(*args: Any, **kwargs: Any) -> Any:
             with (
                 _waiting(self._name) as admitted,
-                self if self._electors.limits_rate else self._electors.current().leading(self._name) as lease,
+                self if self._electors.limits_rate else self._leading() as lease,
             ):
                 admitted(lease)
                 return function(*args, **kwargs)
@@ -189,7 +192,7 @@ class Limit:
         return cast(F, limited)
 
     def __enter__(self) -> Lease:
-        body: Leading[Lease] = self._electors.current().leading(self._name)
+        body = self._leading()
         if self._electors.limits_rate:
             with _waiting(self._name) as admitted, body as lease:
                 admitted(lease)
@@ -241,13 +244,16 @@ class AsyncLimit:
         self._name = name
         self._slots: _Slots[AsyncLeading[AsyncLease]] = _Slots()
 
+    def _leading(self) -> AsyncLeading[AsyncLease]:
+        return self._electors.current().leading(self._name)
+
     def __call__(self, function: F) -> F:
         """Apply the limit to a coroutine function. Raises UsageError for a plain function, which needs ``Limit``."""
         check_async(function)
 
         @functools.wraps(function)
         async def limited(*args: Any, **kwargs: Any) -> Any:
-            body = self._electors.current().leading(self._name)
+            body = self._leading()
             try:
                 with _waiting(self._name) as admitted:
                     async with self if self._electors.limits_rate else body as lease:
@@ -261,7 +267,7 @@ class AsyncLimit:
         return cast(F, limited)
 
     async def __aenter__(self) -> AsyncLease:
-        body = self._electors.current().leading(self._name)
+        body = self._leading()
         try:
             with _waiting(self._name) as admitted:
                 if self._electors.limits_rate:

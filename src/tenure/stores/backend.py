@@ -88,6 +88,7 @@ class StoreBackend(Backend):
         known: Promises | None = None,
         witness: bool = False,
         loop: StoreLoop | None = None,
+        node_id: str | None = None,
     ) -> None:
         io = None
         if loop is None:
@@ -97,7 +98,9 @@ class StoreBackend(Backend):
             except BaseException:
                 io.stop()
                 raise
-        super().__init__(loop, HeldLeases(loop), timeout_s=DefaultTimeout(timeout_s), node_id=default_node_id(), io=io)
+        super().__init__(
+            loop, HeldLeases(loop), timeout_s=DefaultTimeout(timeout_s), node_id=node_id or default_node_id(), io=io
+        )
         self._known = known or Promises(target.shown.partition(":")[0], loss="noticed", records="may_lose_writes")
         self.documents = Documents(loop, loop.store.clock_step, target.clocks, loop.store.reuses_versions)
         self.outbox = loop.store.outbox()

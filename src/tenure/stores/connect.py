@@ -98,16 +98,16 @@ def _set_up_marker(target: Target) -> bool:
     return True
 
 
-def _open(target: Target, timeout_s: float, known: Promises | None) -> StoreBackend:
-    backend = StoreBackend(target, timeout_s, known, witness=_set_up_marker(target))
+def _open(target: Target, timeout_s: float, known: Promises | None, node_id: str | None) -> StoreBackend:
+    backend = StoreBackend(target, timeout_s, known, witness=_set_up_marker(target), node_id=node_id)
     backend.close_when_unreferenced()
     return backend
 
 
-def opener(target: Target, timeout_s: float, wait: bool) -> Callable[[], StoreBackend]:
+def opener(target: Target, timeout_s: float, wait: bool, node_id: str | None) -> Callable[[], StoreBackend]:
     """Check the store, and return a function that opens a backend on it. See ``tenure.connect``."""
     check_threads()
     target.store().close()
     known = examine(target, timeout_s).promises if wait else None
     _set_up_marker(target)
-    return functools.partial(_open, target, timeout_s, known)
+    return functools.partial(_open, target, timeout_s, known, node_id)
