@@ -19,6 +19,7 @@ from tenure.runtime import lazy
 
 __all__ = [
     "ActionFailed",
+    "Cancel",
     "CoordinationError",
     "Coordinator",
     "Elected",
@@ -75,7 +76,7 @@ if TYPE_CHECKING:
         leader_only,
     )
     from tenure.electors.leadership.leader_service import leader
-    from tenure.jobs import NonRetryableError, NotDone, job, scheduled
+    from tenure.jobs import Cancel, NonRetryableError, NotDone, job, scheduled
     from tenure.recipes.lock import Lock
     from tenure.runtime.errors import (
         CoordinationError,
@@ -102,7 +103,7 @@ else:
             "leader_only current_lease assert_leader",
             "electors.leadership.leader_service": "leader",
             "electors.results": "Elected Skipped ActionFailed LeaseLost",
-            "jobs": "job NonRetryableError NotDone scheduled",
+            "jobs": "Cancel job NonRetryableError NotDone scheduled",
             "recipes.lock": "Lock",
             "strategic.elector": "StrategicLeaderElector",
         },

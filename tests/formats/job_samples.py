@@ -69,6 +69,7 @@ RUN = r.StoredRun(
         items=4,
         skipped=1,
         unfinished=2,
+        cancelled=1,
         misses=1,
         pauses=1,
         deaths=2,
@@ -81,8 +82,10 @@ RUN = r.StoredRun(
     outcomes_since=0.5,
 )
 # A real run never has all of these fields at once.
-RUN = replace(RUN, wake_at=ITEM.wake_at, seen=ITEM.seen, work=replace(ITEM.work, held=True), item=ITEM.item)
-SUMMARY = r.Summary("night", "failed", 10.5, 2.5, 1000, "host:1", 7, 4, "ValueError: why", 2, 1)
+RUN = replace(
+    RUN, wake_at=ITEM.wake_at, seen=ITEM.seen, work=replace(ITEM.work, held=True, key_salt="5a"), item=ITEM.item
+)
+SUMMARY = r.Summary("night", "failed", 10.5, 2.5, 1000, "host:1", 7, 4, "ValueError: why", 2, 1, 1)
 SAMPLES: list[Stored] = [
     RUN,
     r.Resolution(True, "operator", {"id": 1}, result_missing=True, new_key=True, run="job/run/billing/night"),

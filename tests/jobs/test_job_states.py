@@ -31,6 +31,7 @@ EVENTS: dict[Event, Callable[[StoredRun], Transition]] = {
     "abandoned": states.abandoned,
     "resolved": lambda run: states.resolved(run, [Resolution(True, "operator")]) or pytest.fail("must resume"),
     "retried": states.retried,
+    "gave_up": lambda run: states.gave_up("declined"),
     "released": lambda run: states.released(),
     "worker_lost": lambda run: states.worker_lost(run, NOW),
     "held_back": lambda run: states.held_back(run, NOW + 1),
@@ -52,6 +53,7 @@ held            -            -            ready/1      -            ready/1     
 abandoned       -            -            ready/2      -            ready/2      -            -     -
 resolved        -            -            -            ready/2      ready/0      ready/0      -     -
 retried         ready/0      ready/0      ready/0      ready/0      ready/0      ready/0      -     -
+gave_up         -            -            cancelled/0  -            cancelled/0  -            -     -
 released        -            cancelled/0  cancelled/0  -            cancelled/0  -            -     -
 worker_lost     -            -            ready/1      -            in_doubt/1   -            -     -
 held_back       waiting/2    waiting/2    -            waiting/2    in_doubt/2   -            -     -

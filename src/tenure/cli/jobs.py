@@ -81,6 +81,7 @@ ARGUMENTS: dict[str, tuple[str, dict[str, Any]]] = {
     ),
     "--yes": _flag("--yes", "do not ask before repeating side effects"),
     "--force": _flag("--force", "start an old loop even if it may repeat items whose outcomes have expired"),
+    "--again": _flag("--again", "have the next loop repeat one done item, with new idempotency keys"),
     "--due": ("--due", {"metavar": "TIME", "help": "make up this skipped time, such as 2026-01-01T02:00:00Z"}),
     "--prefix": ("--prefix", {"metavar": "TEXT", "help": "list the runs and items whose id or item starts with this"}),
     "--loop": ("--loop", {"metavar": "ID", "help": "list the items of this run"}),
@@ -236,7 +237,11 @@ def _read(coordinator: Coordinator, name: str | None, *, every_run: bool) -> tup
         raise job_runs.not_registered(name)
     for job in jobs:
         # The list of all jobs only spends requests on loops that had trouble.
-        if name or any(run.item for run in job.open) or any(run.items_split for run in job.history.runs[:1]):
+        if (
+            name
+            or any(run.item for run in job.open)
+            or any(run.items_split or run.items_cancelled for run in job.history.runs[:1])
+        ):
             job.item_counts = without_loop(status.count_items(storage, job.name, job.loops))
     return jobs, [*without_loop(incident_problems(coordinator)), *health.problems(jobs, now)]
 
@@ -343,18 +348,25 @@ def _show(coordinator: Coordinator, args: argparse.Namespace) -> int:
     missing = [name for name, step in record.work.steps.items() if step.result_missing and not record.finished]
     call = status.open_call(record) if run.doubt is not None or run.state == "waiting" else None
     calls = [] if call is None else [call]
+    fate = search.fate_of_item(record)
     if args.json:
-        details = {"items_in_progress": items, "missing_results": missing, "unknown_calls": calls, "remark": remark}
+        details = {
+            "items_in_progress": items,
+            "missing_results": missing,
+            "unknown_calls": calls,
+            "remark": remark or fate,
+        }
         emit_json({**plain(run), **plain(details)})
         return 0
     emit(f"This outcome is from an earlier run: {printable(remark)}.\n\n" if remark else "")
     emit(_runs_table([run]))
+    emit(f"\nThis item has finished: {printable(fate)}\n" if fate else "")
     _show_details(run)
     for name in missing:
         emit(f"\nStep {printable(name)} is done, but its result could not be stored. If the run needs it, supply it ")
         emit(f"with 'tenure jobs resolve JOB ID --step {printable(name)} --done --result JSON'.\n")
     _section("Calls whose outcome is unknown", calls and _calls_table(calls))
-    if calls and run.state == "cancelled":
+    if calls and run.state == "cancelled" and record.item is None:
         emit("\nThe run is cancelled, so the call will not be repeated. Check whether it took effect.\n")
     elif run.doubt is not None:
         emit("\nCheck whether the call took effect, and record the outcome with 'tenure jobs resolve'.\n")
@@ -439,9 +451,10 @@ ACTIONS = {
         job_runs.resolve,
     ),
     "retry": _action(
-        "JOB [ID...] --failed --open-state --version --force",
+        "JOB [ID...] --failed --open-state --version --force --again --yes",
         "retry runs, or start delayed runs early",
-        "Retry runs now, and reset their attempt count. Completed steps are not repeated.",
+        "Retry runs now, and reset their attempt count. Completed steps are not repeated. This also resumes a "
+        "cancelled item. A done item needs --again, which repeats all of its steps and asks first.",
         "retry billing 2026-01-01T02:00:00Z:17",
         job_runs.retry,
     ),

@@ -16,12 +16,13 @@ from tenure.jobs.admin.status import (
 )
 from tenure.jobs.attempt.handles import AsyncRun, Run
 from tenure.jobs.decorators import AsyncJob, Job, job, scheduled
-from tenure.jobs.model.errors import NonRetryableError, NotDone
+from tenure.jobs.model.errors import Cancel, NonRetryableError, NotDone
 
 __all__ = [
     "AsyncJob",
     "AsyncJobs",
     "AsyncRun",
+    "Cancel",
     "Doubt",
     "Incident",
     "ItemCounts",

@@ -186,8 +186,7 @@ class _Sweep:
     async def _shrink(self, entry: Indexed) -> None:
         for run in readable_runs([(entry.key, entry.record)]):
             await self._keep_example(run)
-            # A released item needs its steps, because a later loop continues it.
-            if run.item is None or not run.item.released:
+            if not run.is_cancelled_item:
                 with contextlib.suppress(VersionConflictError):
                     await self._storage.save(replace(run, stub=True))
 
@@ -200,7 +199,7 @@ class _Sweep:
         with contextlib.suppress(Unreadable):
             resolution = decode(Resolution, entry.key, entry.record.value, entry.record.version)
             run = await self._storage.peek(resolution.run)
-            if run is None or run.finished:
+            if run is None or (run.finished and not run.is_cancelled_item):
                 await self._delete(entry)
             else:
                 await self._storage.keep_resolution(self._job.name, entry.key, resolution)

@@ -214,7 +214,7 @@ class AsyncJobs:
     ) -> None:
         """Record whether an in-doubt step took effect, so that the run can continue.
 
-        This also works for a failed or waiting run whose last call has an unknown outcome. Before you pass
+        This also works for a failed or waiting run, or a cancelled item, with such a call. Before you pass
         ``done=False``, stop the process that made the call (``Doubt.node_id``), because it may only be frozen and could
         still complete it.
 
@@ -238,8 +238,8 @@ class AsyncJobs:
         id = id_text(id)
         stored = pack(result, "the result", RESULT_MAX_BYTES)
         storage = self._storage
-        run = await self._open_run(name, id)
-        supplies_result = done and token is None and (result is not None or step)
+        run = await self._open_run(name, id, or_cancelled_item=True)
+        supplies_result = done and not run.finished and token is None and (result is not None or step)
         if supplies_result and (missing := _step_without_result(run, step)) is not None:
             missing.result = stored
             missing.result_missing = False
@@ -248,7 +248,7 @@ class AsyncJobs:
             return
         # The resolution may already be stored but not yet applied by a worker. In that case, repeating it is harmless,
         # and a contradicting one raises VersionConflictError below.
-        undecided = run.state in states.SOURCES["resolved"] or await storage.resolutions(run)
+        undecided = run.finished or run.state in states.SOURCES["resolved"] or await storage.resolutions(run)
         if (call := status.open_call(run)) is None or not undecided:
             raise UsageError(
                 f"run {id!r} of {name!r} is {run.state}, not in doubt", "only in-doubt runs can be resolved"
@@ -264,15 +264,19 @@ class AsyncJobs:
                 "a resolution cannot be changed",
             )
 
-    async def retry(self, name: str, id: RunId, *, version: int | None = None, force: bool = False) -> None:
+    async def retry(
+        self, name: str, id: RunId, *, version: int | None = None, force: bool = False, again: bool = False
+    ) -> None:
         """Make a run ready immediately and reset its attempt count, even if it was submitted for a later time.
 
         Completed steps are not repeated, and a step that is in doubt stays in doubt. Retrying a loop or an item also
-        ends any pause that failures have imposed on the retries of the job's items.
+        ends any pause of the retries of the job's items. This also resumes a cancelled item.
 
         Args:
             version: reassign the run to this version of the job, for example after a rollback.
             force: retry a failed loop with ``once_per="item"`` even if it may repeat items that have expired.
+            again: for a done item with ``once_per="item"``, such as a payment that was returned. The next loop that
+                meets the item repeats all of its steps with new keys. Until then, the item is ``"cancelled"``.
 
         Raises:
             UsageError: the run does not exist or has finished, or is a failed loop that needs ``force``.
@@ -281,8 +285,11 @@ class AsyncJobs:
         storage = self._storage
         id = id_text(id)
         wanted = None if version is None else version_of(version)
+        if arguments.flag(again, "again"):
+            return await reruns.do_again(storage, job_name(name), id)
         for pause_s in OWNER_WAIT_S:
-            run = await self._open_run(name, id)
+            if (run := await self._open_run(name, id, or_cancelled_item=True)).finished:
+                states.revive(run)
             if run.owner is None or await self._was_abandoned(run):
                 if not arguments.flag(force, "force"):
                     await reruns.check_retry(storage, run)
@@ -319,12 +326,13 @@ class AsyncJobs:
         return await has_ended(self._storage, run.owner) and await rescue(self._storage, run)
 
     async def cancel(self, name: str, id: RunId) -> None:
-        """Cancel a run permanently. If it is running, it starts no more steps or items and loses its lease.
+        """Cancel a run. If it is running, it starts no more steps or items and loses its lease.
 
         A call that has not returned after half a second is abandoned, as it would be after a ``timeout``, so it may
         overlap with the job's next run. The cancelled run still shows any step whose outcome is unknown. Cancelling a
         loop also cancels the items that it is executing, but not those that are waiting for a retry or an operator.
-        A ``rerun`` continues the cancelled items, and with ``once_per="item"``, so does a later loop.
+        A ``rerun`` continues the cancelled items, and with ``once_per="item"``, so does a later loop. An item that you
+        cancel by its own id only continues after ``retry``. Any other cancellation is final.
 
         Raises:
             UsageError: the run does not exist or has already finished.
@@ -535,19 +543,22 @@ class AsyncJobs:
                 return about
         raise _unknown(name)
 
-    async def _open_run(self, name: str, id: str) -> StoredRun:
+    async def _open_run(self, name: str, id: str, *, or_cancelled_item: bool = False) -> StoredRun:
         """Read an unfinished run, or raise UsageError."""
         storage = self._storage
         if (run := await storage.find(job_name(name), id)) is None:
             await OutboxMover(storage).move(name, [id])
             run = await storage.find(name, id)
-        if run is None or run.finished:
-            again = "which is final. To repeat its work, submit a new id, or have a loop return a new item"
-            if run is not None and run.loop is not None:
-                again += ". Its failed items have their own ids, and 'rerun' processes the items that it missed"
-            hint = "it was never submitted, or it has finished" if run is None else f"it is {run.state}, {again}"
-            raise UsageError(f"job {name!r} has no open run {id!r}", hint)
+        if run is None or (run.finished and not (or_cancelled_item and run.is_cancelled_item and run.work.attempt)):
+            raise UsageError(f"job {name!r} has no open run {id!r}", _why_not_open(run))
         return run
+
+
+def _why_not_open(run: StoredRun | None) -> str:
+    if run is None:
+        return "it was never submitted, or it has finished"
+    items = ". Its failed items have their own ids, and 'rerun' processes the items that it missed" * bool(run.loop)
+    return search.fate_of_item(run) or f"it is {run.state}, which is final. To repeat its work, submit a new id{items}"
 
 
 def _check_outcome(done: bool, result: object, new_key: bool) -> None:

@@ -15,9 +15,9 @@ from datetime import datetime
 from typing import Final
 
 from tenure.jobs.model import states
-from tenure.jobs.model.records import MAKE_UP_MAX, Control, Cursor, Registration, Skip, StoredRun, Swept
+from tenure.jobs.model.records import MAKE_UP_MAX, Control, Cursor, LoopItem, Registration, Skip, StoredRun, Swept
 from tenure.jobs.model.times import Plan, ms_of, run_id, zone_of
-from tenure.jobs.storage import JobStorage, run_key
+from tenure.jobs.storage import JobStorage, keys, run_key
 from tenure.runtime.errors import UsageError, VersionConflictError
 
 _SHARES_ITEMS: Final = "items that it may share with earlier loops have expired, and would be repeated"
@@ -77,6 +77,23 @@ async def check_retry(storage: JobStorage, run: StoredRun) -> None:
     is_failed_loop = run.state == "failed" and run.outcomes_since is not None
     if is_failed_loop and (await _swept(storage, run.job)).may_have_deleted_items_of(run):
         raise UsageError(f"run {run.id!r} of {run.job!r} was not retried, because {_SHARES_ITEMS}", _FORCE)
+
+
+async def do_again(storage: JobStorage, job: str, id: str) -> None:
+    """Have the next loop that meets a done item repeat it with new keys, or raise UsageError."""
+    while True:
+        run = await storage.find(job, id)
+        if run is None or not keys.is_once_per_item(run.key):
+            raise UsageError(
+                f'job {job!r} has no item {id!r} with once_per="item"',
+                f"'tenure jobs show {job} --item ITEM' shows an item's id; to repeat other work, start a new run",
+            )
+        if run.state != "done":
+            raise UsageError(f"item {id!r} of {job!r} is {run.state}, not done", "only a done item can be done again")
+        # A stub has lost the item's value, which only the next loop can supply.
+        item = run.item or LoopItem(keys.text_of(run.key.split("/")[3]), run.stub_loop, "item")
+        with contextlib.suppress(VersionConflictError):
+            return await storage.save(states.to_do_again(run, item, storage.new_id(), round(storage.latest(), 3)))
 
 
 async def make_up(storage: JobStorage, about: Registration, due: datetime, *, force: bool) -> None:

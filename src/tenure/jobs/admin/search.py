@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import json
 import re
+import shlex
 from collections.abc import AsyncIterator, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple, get_args
@@ -230,6 +231,18 @@ def _shape(text: str) -> object:
     with contextlib.suppress(ValueError, RecursionError):
         return [type(each) for each in json.loads(text)] if text.startswith("[") else None
     return None
+
+
+def fate_of_item(run: StoredRun) -> str | None:
+    """Return what loops do with a finished item that has ``once_per="item"``, or None for any other run."""
+    if not run.finished or not keys.is_once_per_item(run.key):
+        return None
+    if run.item is not None and run.item.released:
+        return "it is cancelled, and the next loop that meets it resumes it"
+    command = f"tenure jobs retry {run.job} {shlex.quote(run.id)}"
+    if run.state == "done":
+        return f"it is done, so loops skip it. To repeat it with new keys, run: {command} --again"
+    return f"it is cancelled, so loops skip it. To resume it, run: {command}"
 
 
 async def remark_on_item(storage: JobStorage, job: str, item: str, id: str | None) -> str | None:

@@ -438,7 +438,9 @@ async def count_items(storage: JobStorage, job: str, loops: Sequence[StoredRun |
 def _progress(loop: StoredRun | Summary) -> LoopProgress:
     if isinstance(loop, StoredRun):
         return loop.loop or LoopProgress("run")
-    return LoopProgress("run", items=loop.items, skipped=loop.items_skipped, unfinished=loop.items_split)
+    return LoopProgress(
+        "run", items=loop.items, skipped=loop.items_skipped, unfinished=loop.items_split, cancelled=loop.items_cancelled
+    )
 
 
 def _item_counts(loop: LoopProgress, items: Sequence[StoredRun]) -> ItemCounts:
@@ -448,10 +450,13 @@ def _item_counts(loop: LoopProgress, items: Sequence[StoredRun]) -> ItemCounts:
         return "retrying" if run.state in ("ready", "running", "waiting") else run.state
 
     counts = Counter(map(outcome, items))
-    counts["unknown"] = max(0, loop.unfinished - len(items))
+    # A cancelled item belongs to the next loop as soon as that resumes it.
+    gone = max(0, loop.unfinished + loop.cancelled - len(items))
+    counts["unknown"] = max(0, gone - loop.cancelled)
+    counts["cancelled"] += gone - counts["unknown"]
     # ``loop.items`` does not include the pending items yet.
     not_done = sum(run.state != "done" and run.item is not None and run.item.value not in loop.pending for run in items)
-    counts["done"] = max(0, loop.items - loop.skipped - not_done - counts["unknown"])
+    counts["done"] = max(0, loop.items - loop.skipped - not_done - gone)
     return ItemCounts(skipped=loop.skipped, **counts)
 
 

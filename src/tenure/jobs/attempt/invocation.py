@@ -24,7 +24,7 @@ from tenure.jobs.attempt.observation import Observation
 from tenure.jobs.attempt.views import AsyncLeaseView, LeaseView, Viewed, ViewedResource, ViewState
 from tenure.jobs.definition import NeverRan
 from tenure.jobs.model import states
-from tenure.jobs.model.errors import NonRetryableError, NotDone
+from tenure.jobs.model.errors import Cancel, NonRetryableError, NotDone
 from tenure.jobs.model.logs import call_of
 from tenure.jobs.model.records import StoredRun, Work, describe, traceback_of
 from tenure.observe.jobs import CallKind
@@ -199,6 +199,8 @@ class Invocation:
         """Convert an exception from user code into the outcome of the attempt."""
         if isinstance(error, NeverRan):
             return self.rejection(str(error))
+        if isinstance(error, Cancel):
+            return EndAttempt(states.gave_up(describe(error).removeprefix("Cancel: ")))
         if self.limit_waits.got_no_slot(error) and not self.run.origin.single_attempt:
             until = self.storage.now() + LIMIT_BACKOFF.delay(self.run.work.attempt, self.storage.random())
             return _without_slot(states.postponed(self.run, states.NO_SLOT, until))

@@ -294,9 +294,11 @@ class Loop:
         """Return whether the item must be processed, in which case ``run`` is prepared to replace ``found``."""
         if found is None:
             return True
-        is_own = found.instance == run.instance
         per_item = self.progress.once_per == "item"
-        if found.item is not None and found.item.released and (per_item or is_own):
+        # An item that this loop has resumed has the instance of an earlier loop.
+        is_own = found.instance == run.instance or (per_item and keys.loop_slot(found) == keys.loop_slot(run))
+        is_new = is_own and item in self._resumed and found.created >= (self.progress.rerun_at or 0.0)
+        if found.item is not None and found.item.released and (per_item or is_own) and not is_new:
             if self.progress.has_counted(item):
                 self._counted.add(item)
             # Resolutions and the rows of transactional steps belong to the old instance.
@@ -311,9 +313,6 @@ class Loop:
             return True
         if per_item:
             await self._note_seen(found)
-        # An item that this loop continued for a cancelled one has that loop's instance.
-        is_own = is_own or (per_item and keys.loop_slot(found) == keys.loop_slot(run))
-        is_new = is_own and item in self._resumed and found.created >= (self.progress.rerun_at or 0.0)
         if is_new or not self.progress.has_counted(item):
             self._met[item] = "started" if is_own else "skipped"
         else:

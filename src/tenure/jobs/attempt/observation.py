@@ -9,9 +9,14 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from tenure.jobs.attempt.claim import EndAttempt
+from tenure.jobs.model.errors import Cancel
 from tenure.observe.jobs import CallOutcome, GuardedObserver, JobCall, JobCallResult, current_call, observers
 
-_OUTCOMES: Final[dict[str, CallOutcome]] = {"marked_in_doubt": "in_doubt", "cancelled": "cancelled"}
+_OUTCOMES: Final[dict[str, CallOutcome]] = {
+    "marked_in_doubt": "in_doubt",
+    "cancelled": "cancelled",
+    "gave_up": "cancelled",
+}
 
 
 @dataclass(slots=True)
@@ -98,6 +103,8 @@ class Observation:
 def _outcome_of(ending: BaseException | None) -> tuple[CallOutcome, BaseException | None]:
     if ending is None:
         return "done", None
+    if isinstance(ending, Cancel):
+        return "cancelled", None
     if not isinstance(ending, EndAttempt):
         return ("failed", ending) if isinstance(ending, (Exception, SystemExit)) else ("interrupted", None)
     if (error := ending.exception) is not None:

@@ -25,7 +25,7 @@ from tenure.jobs.attempt.step_table import StepTransaction
 from tenure.jobs.definition import Definition, NeverRan, misfit, seconds, signature_of
 from tenure.jobs.model import incidents, states
 from tenure.jobs.model.codec import encode
-from tenure.jobs.model.errors import NotDone
+from tenure.jobs.model.errors import Cancel, NotDone
 from tenure.jobs.model.records import (
     FOREVER_S,
     RESULT_MAX_BYTES,
@@ -68,7 +68,12 @@ def idempotency_key(run: StoredRun, step: str, new_keys: int) -> str:
         identity = [run.id, None]
     else:
         identity = [item.loop if item.once_per == "run" else None, item_key(item.value)]
-    return str(uuid.uuid5(_KEY_SPACE, dumps([run.job, *identity, step, new_keys])))
+    return str(uuid.uuid5(_KEY_SPACE, dumps([run.job, *identity, step, new_keys]) + run.work.key_salt))
+
+
+def _change_key(run: StoredRun, name: str, step: Step) -> None:
+    step.new_keys += 1
+    step.key = idempotency_key(run, name, step.new_keys)
 
 
 async def apply_resolutions(invocation: Invocation, default: Resolution | None = None) -> bool:
@@ -101,8 +106,7 @@ async def apply_resolutions(invocation: Invocation, default: Resolution | None =
     settled = unknown != step.intents
     step.intents = unknown
     if not unknown and default is not None and default.new_key:
-        step.new_keys += 1
-        step.key = idempotency_key(run, name, step.new_keys)
+        _change_key(run, name, step)
     return settled and default is not None
 
 
@@ -404,11 +408,14 @@ class Steps:
         except ClaimLost:
             await call.report(Resolution(False, "worker"))
             raise
-        not_done: tuple[type[Exception], ...] = (NotDone, NeverRan, *options.retry_on)
+        not_done: tuple[type[Exception], ...] = (NotDone, Cancel, NeverRan, *options.retry_on)
         try:
             value = await invocation.job.call(options.do, step.key)
         except not_done as error:
             step.intents.pop()
+            if isinstance(error, Cancel) and not step.intents:
+                # The service would repeat its refusal for the old key.
+                _change_key(invocation.run, options.name, step)
             invocation.refusal = error
             await call.record(Resolution(False, "worker"))
             raise

@@ -371,6 +371,10 @@ class Items:
             return
         if self._loop is not None:
             self._loop.progress.deaths = 0
+        if isinstance(outcome := task.result(), EndAttempt) and outcome.transition.event == "gave_up":
+            self._succeeded(claim, first)
+            if first and self._loop is not None:
+                self._loop.progress.cancelled += 1
         if isinstance(ended := task.result(), EndAttempt) and not claim.run.finished:
             if (due := states.ready_at(claim.run)) is not None:
                 self._retries.next_at = min(self._retries.next_at, due)

@@ -38,6 +38,17 @@ class NonRetryableError(Exception):
     """
 
 
+class Cancel(Exception):
+    """Raise this to end a run or a loop's item without success and without an alarm, as for a declined card.
+
+    The message is kept as ``RunState.error``. With ``once_per="item"``, the next loop that meets the item resumes it
+    without repeating its completed steps. Inside a step, it says that the call had no effect, so the step gets a new
+    idempotency key, unless the outcome of an earlier call is unknown.
+
+    The idea comes from River's ``JobCancel`` and Oban's ``{:cancel, reason}``.
+    """
+
+
 def _seconds(value: float | timedelta | str | None) -> float | None:
     if isinstance(value, str):
         with contextlib.suppress(TypeError, ValueError, OverflowError):

@@ -103,7 +103,7 @@ class Step(Part):
 
     Attributes:
         version: the job version that last called the step.
-        new_keys: how many times an operator has requested a new idempotency key.
+        new_keys: how many times an operator or ``Cancel`` has requested a new idempotency key.
         intents: the calls whose outcome is unknown, oldest first.
         key_ttl: the shortest ``key_ttl`` used by any of these calls.
         noticed: when ``lookup`` was first used for the newest of these calls.
@@ -192,6 +192,7 @@ class Work(Group):
         held: the latest attempt was stopped by an incident, so the run waits for the answer.
         failing_since: the time of the first failed attempt since the last progress.
         no_slot_since: since when the attempts have ended because they got no slot of a ``Limit``.
+        key_salt: a random part of the idempotency keys of an item that is done again.
     """
 
     steps: dict[str, Step] = field(default_factory=dict)
@@ -202,6 +203,7 @@ class Work(Group):
     held: bool = False
     failing_since: float | None = None
     no_slot_since: float | None = None
+    key_salt: str = ""
 
     @property
     def has_missing_result(self) -> bool:
@@ -237,7 +239,7 @@ class LoopProgress(Part):
         after: every item up to this one has a run, or was skipped.
         pending: the items that follow ``after`` and may already have a run.
         items, skipped: the number of items up to ``after``, and how many of them an earlier loop had already taken.
-        unfinished: the number of items whose first attempt did not complete them.
+        unfinished, cancelled: the number of items that their first attempt left open, or ended with ``Cancel``.
         misses, pauses: the number of consecutive such items, and how often the loop has paused because of them.
         slowed: the loop is waiting to spare an external service or for space, so it still counts as in progress.
         deaths: how many workers have died in this loop since an item's attempt last ended.
@@ -252,6 +254,7 @@ class LoopProgress(Part):
     items: int = 0
     skipped: int = 0
     unfinished: int = 0
+    cancelled: int = 0
     misses: int = 0
     pauses: int = 0
     deaths: int = 0
@@ -273,7 +276,7 @@ class LoopItem(Part):
 
     Attributes:
         loop_created: when that loop was created. The finished items of a loop share this time in the index.
-        released: the run was cancelled only because its loop was, so a rerun or a later loop may continue it.
+        released: the run is cancelled, but not by an operator who named it, so a rerun or a later loop may continue it.
     """
 
     value: Item
@@ -306,8 +309,8 @@ class StoredRun(Stored):
         stub_loop: for the stub of an item with ``once_per="item"``, the key segment of its loop's id.
     """
 
-    FORMAT: ClassVar[int] = 3
-    OLDEST_FORMAT: ClassVar[int] = 3
+    FORMAT: ClassVar[int] = 4
+    OLDEST_FORMAT: ClassVar[int] = 4
 
     id: str
     instance: str
@@ -344,6 +347,11 @@ class StoredRun(Stored):
         that it can be retried.
         """
         return self.ended is not None
+
+    @property
+    def is_cancelled_item(self) -> bool:
+        """Such a run keeps its steps and arguments, because a loop or an operator may continue it."""
+        return self.item is not None and self.state == "cancelled"
 
 
 @dataclass
@@ -508,6 +516,7 @@ class Summary(Part):
     error: str | None = None
     items_split: int = 0
     items_skipped: int = 0
+    items_cancelled: int = 0
     traceback: str | None = field(default=None, kw_only=True, compare=False, metadata=NOT_STORED)
 
 

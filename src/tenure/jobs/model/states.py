@@ -39,6 +39,7 @@ Event = Literal[
     "held",
     "abandoned",
     "released",
+    "gave_up",
     "worker_lost",
     "held_back",
     "resolved",
@@ -64,6 +65,7 @@ SOURCES: Final[dict[Event, tuple[State, ...]]] = {
     "held": _CLAIMED,
     "abandoned": _CLAIMED,
     "released": ("ready", *_CLAIMED),
+    "gave_up": _CLAIMED,
     "worker_lost": _CLAIMED,
     "held_back": _CLAIMABLE,
     "resolved": ("waiting", "in_doubt", "failed"),
@@ -87,6 +89,7 @@ BRIEF_ERROR_MAX_CHARACTERS: Final = 80
 VALUES_KEPT_BYTES: Final = 512
 STEPS_KEPT: Final = 10
 NO_SLOT: Final = "waiting for a free slot of a Limit"
+AGAIN: Final = "the next loop that meets this item does it again, with new keys"
 HELD: Final = "held because the store may have lost writes: see 'tenure incident'"
 WORKER_LOST: Final = (
     "its worker died or lost its lease (in an outage, or because C code held the GIL; if so, increase lease_time)"
@@ -297,6 +300,11 @@ def released() -> Transition:
     return Transition("released", "cancelled", 0, "its loop was cancelled")
 
 
+def gave_up(reason: str) -> Transition:
+    """The job's code has raised ``Cancel``."""
+    return Transition("gave_up", "cancelled", 0, reason)
+
+
 def _not_counted(run: StoredRun) -> int:
     return max(0, run.work.attempts - 1)
 
@@ -440,9 +448,9 @@ def _finish(run: StoredRun, event: Event, now: float) -> None:
     run.ended = now
     run.first_revision = 0
     run.origin = replace(run.origin, traceparent=None, delayed_until=0.0)
-    if event == "released" and run.item is not None:
-        run.work = Work(steps, attempt=run.work.attempt)
-        run.item = replace(run.item, released=True)
+    if run.is_cancelled_item and run.item is not None:
+        run.work = Work(steps, attempt=run.work.attempt, key_salt=run.work.key_salt)
+        run.item = replace(run.item, released=event != "cancelled")
         return
     # A cancelled run also keeps its unfinished steps, because an operator may need to complete or undo them manually.
     run.work = Work(steps if run.state == "cancelled" else {name: step for name, step in steps.items() if step.done})
@@ -453,7 +461,7 @@ def _finish(run: StoredRun, event: Event, now: float) -> None:
 def trim(run: StoredRun) -> None:
     """Drop the arguments and results of a finished run if they are large, unless a later loop may need them."""
     steps = run.work.steps
-    if run.loop is not None or (run.item is not None and run.item.released):
+    if run.loop is not None or run.is_cancelled_item:
         return
     if len(steps) > STEPS_KEPT or size_of((run.args, [step.result for step in steps.values()])) > VALUES_KEPT_BYTES:
         kept = list(steps) if run.state == "cancelled" else list(steps)[:STEPS_KEPT]
@@ -473,7 +481,25 @@ def reopen(run: StoredRun, now: float) -> None:
     run.work = Work()
     run.origin = replace(run.origin, bypassed_pause=None)
     furthest = loop.counted_through if loop.after is None or loop.has_counted(loop.after) else loop.after
-    run.loop = replace(loop, after=None, rerun_at=round(now, 6), counted_through=furthest)
+    run.loop = replace(loop, after=None, cancelled=0, rerun_at=round(now, 6), counted_through=furthest)
+
+
+def revive(run: StoredRun) -> None:
+    """Reopen a cancelled item, so that it can be retried. The cancellation stays in its list of failures."""
+    assert run.item is not None
+    cancellation = Failure(run.ended or 0.0, run.error or "it was cancelled", run.execution.node_id)
+    run.failures = [*run.failures, cancellation][-FAILURES_KEPT:]
+    run.state = "ready"
+    run.ended = run.seen = run.traceback = run.origin.bypassed_pause = None
+    run.first_revision = run.revision
+    run.item.released = False
+
+
+def to_do_again(done: StoredRun, item: LoopItem, key_salt: str, now: float) -> StoredRun:
+    """Return the record that replaces a done item, and that the next loop resumes from the start."""
+    work = Work(key_salt=key_salt)
+    item = replace(item, released=True)
+    return replace(done, state="cancelled", error=AGAIN, ended=now, seen=None, work=work, item=item, stub=False)
 
 
 def summary(run: StoredRun) -> Summary:
@@ -494,6 +520,7 @@ def summary(run: StoredRun) -> Summary:
         run.error,
         loop.unfinished if loop else 0,
         loop.skipped if loop else 0,
+        loop.cancelled if loop else 0,
         traceback=run.traceback if run.state == "failed" else None,
     )
 

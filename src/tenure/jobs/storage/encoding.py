@@ -29,7 +29,7 @@ def encode_run(run: StoredRun, *, reserve: bool = False) -> bytes:
         is_new = run.execution.began is None and not run.finished
         return encode(run) + b" " * FAILURE_RESERVE_BYTES if reserve and is_new else encode(run)
     key = keys.key_of(run)
-    loop = f" {keys.loop_slot(run)}" if keys.is_item(key) and keys.is_once_per_item(key) else ""
+    loop = f" {keys.loop_slot(run)}" if keys.is_once_per_item(key) else ""
     return f"{run.state} {math.ceil(run.seen or run.ended or 0)} {run.instance}{loop}".encode()
 
 

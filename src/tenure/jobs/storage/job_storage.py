@@ -183,7 +183,7 @@ class JobStorage(BackendAccess):
         cause: BaseException | None = None,
     ) -> None:
         """Apply a transition, save the run and log the change. Raises VersionConflictError like ``save``."""
-        interrupts = run.owner is not None and transition.state == "cancelled"
+        interrupts = run.owner is not None and transition.event in ("cancelled", "released")
         work = run.work
         states.apply(run, transition, self.now())
         if run.finished:

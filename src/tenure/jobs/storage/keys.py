@@ -137,8 +137,8 @@ def is_item(key: str) -> bool:
     return key.startswith(ITEMS)
 
 
-def is_once_per_item(item_key: str) -> bool:
-    return not item_key.split("/", 4)[4]
+def is_once_per_item(key: str) -> bool:
+    return is_item(key) and not key.split("/", 4)[4]
 
 
 def loop_slot(item: StoredRun) -> str:
