@@ -115,7 +115,7 @@ def open_local(node_id: str | None) -> RaftBackend:
         client = RaftBackend(
             LocalConnector(node), store="local", role="admin", node_id=node_id, io=io, at_close=node.close
         )
-        client.close_when_unreferenced()
+        client.shutdown.close_when_unreferenced(client)
         return client
     except BaseException:
         io.stop()

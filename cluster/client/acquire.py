@@ -56,12 +56,12 @@ class AcquireRequest(Request):
     _previous = ""
     _leases: Sequence[LeaseState] = ()
 
-    def __init__(self, sessions: Sessions, spec: AcquireSpec, timeout_s: float, *, many: bool = False) -> None:
+    def __init__(self, sessions: Sessions, spec: AcquireSpec, timeout_s: float) -> None:
         self._dispatcher = sessions.dispatcher
         self._held = sessions.held
         self._sessions = sessions
         self._timeout_s = timeout_s
-        self._many = many
+        self._many = len(spec.names) > 1
         self.spec = spec
         self._acq_id = self._new_id()
         # A lease with free_early=False is renewed separately. In a shared session it would not expire for as long as

@@ -31,9 +31,10 @@ from tenure.cluster.protocol.codes import Op, Push
 from tenure.cluster.protocol.operations import ID_BYTES
 from tenure.core import arguments
 from tenure.core.arguments import AcquireSpec
-from tenure.core.backend import TIMEOUT_S, Backend, EventPage, Grants, Loss, Page, Wait, Write
+from tenure.core.backend import TIMEOUT_S, Backend, EventPage, Grants, Loss, Page, Subscriber, Wait, Write
 from tenure.core.candidates import Candidacy, CandidateInfo, Candidates, Strategy
 from tenure.core.facts import BackendFacts
+from tenure.core.group_admin import GroupAdmin
 from tenure.core.held_leases import HeldLeases
 from tenure.core.index import Indexed, QueueSize, Taken, Want
 from tenure.core.lease_state import LeaseSession, LeaseState
@@ -82,6 +83,32 @@ class _RaftLeases(HeldLeases, LinkListener):
             self.lose(lease, LossReason.CLUSTER_CHANGED)
 
 
+class _RaftAdmin(GroupAdmin):
+    def __init__(self, dispatcher: Dispatcher) -> None:
+        self._dispatcher = dispatcher
+
+    def _request(self, operation: Operation[T], timeout_s: float) -> Call[T]:
+        return operation.request(self._dispatcher, operation, timeout_s)
+
+    def status(self, timeout_s: float) -> Call[ClusterStatus]:
+        return self._request(operations.STATUS, timeout_s)
+
+    def members(self, timeout_s: float) -> Call[tuple[MemberInfo, ...]]:
+        return self._request(operations.MEMBERS, timeout_s)
+
+    def change_members(self, node_id: object, add: bool, timeout_s: float) -> Call[None]:
+        return self._request(operations.change_members(node_id, add, self._dispatcher.new_id()), timeout_s)
+
+    def resize(self, voters: object, timeout_s: float) -> Call[None]:
+        return self._request(operations.resize(voters), timeout_s)
+
+    def transfer_leadership(self, to: object, timeout_s: float) -> Call[None]:
+        return self._request(operations.transfer(to), timeout_s)
+
+    def records_used(self, timeout_s: float) -> Call[float]:
+        return self._request(operations.RECORDS_USED, timeout_s)
+
+
 class RaftBackend(Backend):
     """A client of a Raft group. Only the process that created it may use it.
 
@@ -100,6 +127,7 @@ class RaftBackend(Backend):
         UsageError: ``timeout`` or ``node_id`` is invalid.
     """
 
+    group: GroupAdmin
     limits_records = True
 
     def __init__(
@@ -131,6 +159,7 @@ class RaftBackend(Backend):
         self._id = env.entropy(16)
         dispatcher = self.dispatcher = Dispatcher(env, connector, Hello(role, shown[:NODE_ID_MAX_BYTES], self._id))
         held = _RaftLeases(dispatcher)
+        self.group = _RaftAdmin(dispatcher)
         self.sessions = Sessions(dispatcher, held)
         self.registrations = Registrations(dispatcher)
         self.witness = Witness(env, dispatcher)
@@ -157,9 +186,6 @@ class RaftBackend(Backend):
 
     def acquire(self, spec: AcquireSpec, timeout_s: float) -> Call[Grants]:
         return AcquireRequest(self.sessions, spec, timeout_s)
-
-    def acquire_all(self, spec: AcquireSpec, timeout_s: float) -> Call[Grants]:
-        return AcquireRequest(self.sessions, spec, timeout_s, many=True)
 
     def extend(self, lease: LeaseState, lease_ms: int) -> Call[ExtendOutcome]:
         return ExtendRequest(self.dispatcher, self.held, lease, lease_ms, self.timeout_s)
@@ -207,8 +233,8 @@ class RaftBackend(Backend):
     def queue_sizes(self, prefix: str, timeout_s: float) -> Call[dict[str, QueueSize]]:
         return index_requests.QueueSizesRequest(self.dispatcher, prefix, timeout_s)
 
-    def on_wake(self, woken: Callable[[str], object]) -> Callable[[], object]:
-        return self._wakes.subscribe(woken)
+    def subscribe(self, on_wake: Subscriber, on_message: Subscriber | None = None) -> Callable[[], object]:
+        return self._wakes.subscribe(on_wake)
 
     def is_woken_remotely(self) -> bool:
         return self.dispatcher.link.leading
@@ -227,9 +253,6 @@ class RaftBackend(Backend):
 
     def losses(self, timeout_s: float) -> Call[tuple[Loss, ...]]:
         return self._group_info.fetch(timeout_s)
-
-    def records_used(self, timeout_s: float) -> Call[float]:
-        return self.request(operations.RECORDS_USED, timeout_s)
 
     # Watching for changes.
 
@@ -279,7 +302,7 @@ class RaftBackend(Backend):
     def election(self, spec: AcquireSpec, strategy: Strategy, claim_ms: int, timeout_s: float) -> ElectedAcquire:
         return ElectedAcquire(self.sessions, self.registrations, spec, strategy, claim_ms, timeout_s)
 
-    # Raft group administration.
+    # Health.
 
     def ready(self, timeout_s: float) -> Call[bool]:
         return self.request(operations.READY, timeout_s)
@@ -301,18 +324,3 @@ class RaftBackend(Backend):
             return facts_of(census.group, group_facts(census, None))
         nodes: Census = await wait(CensusCall(self._env, self.dispatcher, self._connector, self._role, leader))
         return facts_of(leader, group_facts(nodes, leader))
-
-    def status(self, timeout_s: float) -> Call[ClusterStatus]:
-        return self.request(operations.STATUS, timeout_s)
-
-    def members(self, timeout_s: float) -> Call[tuple[MemberInfo, ...]]:
-        return self.request(operations.MEMBERS, timeout_s)
-
-    def change_members(self, node_id: object, add: bool, timeout_s: float) -> Call[None]:
-        return self.request(operations.change_members(node_id, add, self.dispatcher.new_id()), timeout_s)
-
-    def resize(self, voters: object, timeout_s: float) -> Call[None]:
-        return self.request(operations.resize(voters), timeout_s)
-
-    def transfer_leadership(self, to: object, timeout_s: float) -> Call[None]:
-        return self.request(operations.transfer(to), timeout_s)

@@ -54,7 +54,7 @@ class ContactRequest(OperationRequest):
 def open_client(connector: TcpConnector, **options: Any) -> RaftBackend:
     """Open a client for nodes that run in other processes. ``options`` are passed to ``RaftBackend``."""
     client = RaftBackend(connector, detects_death=True, **options)
-    client.close_when_unreferenced()
+    client.shutdown.close_when_unreferenced(client)
     return client
 
 
@@ -63,7 +63,7 @@ def _contact(client: RaftBackend, addresses: list[str]) -> None:
     try:
         client.run(ContactRequest(client.dispatcher, addresses, client.timeout_s))
     finally:
-        client.close(0.0)
+        client.shutdown.close(0.0)
         logs.flush()
 
 

@@ -103,7 +103,7 @@ class QueueSizesRequest(_PagedRequest):
 
 
 class WakeListener(LinkListener):
-    """Implements ``Backend.on_wake``.
+    """Implements ``Backend.subscribe``.
 
     Attributes:
         subscribers: the callback of each subscription.

@@ -341,7 +341,7 @@ class ReplicaBackend(RaftBackend):
             shutdown=partial(Shutdown, drain=shared),
             detects_death=True,
         )
-        self.rollout_ready = shared.files.is_rollout_ready
+        self.group.rollout_ready = shared.files.is_rollout_ready
 
     def ready(self, timeout_s: float) -> Call[bool]:
         return self.request(operations.LEADER_READY, min(timeout_s, operations.ELECTION_WAIT_S))
@@ -358,7 +358,7 @@ def open_shared(config: NodeConfig, node_id: str | None, drain_s: float, ready_t
     with contextlib.ExitStack() as undo:
         undo.callback(io.stop)
         shared = io.run(IoService(io, create_shared_node, _stop_shared_node).begin())
-        undo.callback(shared.client.close, 0.0)
+        undo.callback(shared.client.shutdown.close, 0.0)
         io.run(shared.wait_started(ready_timeout_s))
         undo.pop_all()
     return shared.client

@@ -21,6 +21,7 @@ from tenure.cluster.replica.drain import DRAIN_TIMEOUT_S
 from tenure.cluster.replica.shared_node import open_shared
 from tenure.cluster.storage import Durability
 from tenure.core.arguments import Seconds, limit_s
+from tenure.core.promises import unsupported
 from tenure.runtime.errors import UsageError
 
 
@@ -172,5 +173,5 @@ def raft_of(coordinator: Coordinator) -> RaftBackend:
     """Return the coordinator's Raft client. Raises UsageError if the coordinator uses another backend."""
     backend = coordinator._backend
     if not isinstance(backend, RaftBackend):
-        raise backend._unsupported("this command")
+        raise unsupported("this command", backend.promises)
     return backend

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 import tenure
+from tenure.core.backend import is_draining
 from tests.support import eventually
 from tests.support.nodes import free_ports
 
@@ -59,8 +60,8 @@ def group(tmp_path_factory: pytest.TempPathFactory, caplog: pytest.LogCaptureFix
     made.pool.shutdown()
 
 
-def is_draining(coordinator: tenure.Coordinator) -> bool:
-    return coordinator._backend.is_draining()
+def drains(coordinator: tenure.Coordinator) -> bool:
+    return is_draining(coordinator._backend)
 
 
 def leases_known_to(coordinator: Any) -> int:
@@ -168,7 +169,7 @@ def test_workers_start_no_work_during_a_drain_and_resume_when_the_quorum_is_safe
             job.submit("b")
         first.close()
         closing = group.close(second)
-        eventually(lambda: is_draining(worker), 30)
+        eventually(lambda: drains(worker), 30)
         finish.set()
         eventually(lambda: worker.jobs.run("job", "a").state != "running", 30)
         unfinished = "a" if loop else "b"
@@ -190,7 +191,7 @@ def test_clients_are_notified_of_a_drain(group: Group, leader: int) -> None:
     with tenure.connect(group.addresses, role="admin", timeout=30) as admin:
         admin.transfer_leadership(group.addresses[leader], timeout=30)
     group.close(second)
-    eventually(lambda: is_draining(busy), 30)
+    eventually(lambda: drains(busy), 30)
 
 
 def test_nodes_that_all_close_wait_for_a_connected_worker(group: Group) -> None:
@@ -200,7 +201,7 @@ def test_nodes_that_all_close_wait_for_a_connected_worker(group: Group) -> None:
     assert lease is not None
     eventually(lambda: all(leases_known_to(node) for node in nodes), 30, "every node has applied the lease")
     closing = [group.close(node) for node in nodes]
-    eventually(lambda: is_draining(worker), 30)
+    eventually(lambda: drains(worker), 30)
     worker.records.put("result", b"saved")
     lease.release()
     for each in closing:
@@ -215,11 +216,11 @@ def test_workers_are_not_paused_if_another_process_will_take_over_the_shared_nod
     first.close(limit=0)
     group.close(second).result(30)
     group.logged("node.drain_timeout", 1)
-    assert not is_draining(busy)
+    assert not drains(busy)
 
     busy.state("taken-over", consistent=True, timeout=30)
     group.close(successor)
-    eventually(lambda: is_draining(busy), 30)
+    eventually(lambda: drains(busy), 30)
 
 
 def test_direct_run_continues_its_loop_after_a_drain(group: Group, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -233,7 +234,7 @@ def test_direct_run_continues_its_loop_after_a_drain(group: Group, monkeypatch: 
         if item == 1:
             first.close()
             group.close(second)
-            eventually(lambda: is_draining(busy), 30)
+            eventually(lambda: drains(busy), 30)
 
     hold(busy)
     call = group.pool.submit(job.run, "a")
@@ -252,7 +253,7 @@ def test_run_in_progress_can_run_another_job_during_a_drain(group: Group, monkey
     def outer(run: Any) -> None:
         first.close()
         group.close(second)
-        eventually(lambda: is_draining(busy), 30)
+        eventually(lambda: drains(busy), 30)
         run.step("inner", lambda key: inner.run("a").state)
 
     hold(busy)
@@ -265,5 +266,5 @@ def test_direct_run_can_start_early_in_a_drain(group: Group) -> None:
     hold(busy)
     first.close()
     group.close(second)
-    eventually(lambda: is_draining(busy), 30)
+    eventually(lambda: drains(busy), 30)
     assert group.pool.submit(tenure.job(busy, "job")(lambda run: None).run, "a").result(20).state == "done"

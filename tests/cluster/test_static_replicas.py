@@ -14,6 +14,7 @@ import tenure
 from tenure.cluster.raft.membership import Membership
 from tenure.cluster.replica import shared_node
 from tenure.cluster.storage.meta import Meta
+from tenure.core.backend import is_draining
 from tests.cluster.group.support import WITHIN_S, Fleet
 from tests.support import eventually
 from tests.support.nodes import free_ports
@@ -58,7 +59,7 @@ def test_node_that_is_catching_up_is_not_ready_and_does_not_count_for_a_drain(
         eventually(fleet.running[first].ready, WITHIN_S, "the other two grant leases")
         assert not fleet.running[first].rollout_ready()
         closing = fleet.pool.submit(fleet.close, second)
-        eventually(fleet.running[third]._backend.is_draining, WITHIN_S)
+        eventually(lambda: is_draining(fleet.running[third]._backend), WITHIN_S)
         assert not closing.done()
         fleet.kill(first)
     fleet.await_ready(fleet.start(first, ephemeral=True))

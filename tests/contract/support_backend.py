@@ -14,13 +14,14 @@ from datetime import datetime, timedelta, timezone
 from typing import Any
 
 from tenure._coordinator import Coordinator
+from tenure.core.api.lease import begin_release
 from tenure.core.arguments import AcquireSpec, read_metadata
-from tenure.core.backend import TIMEOUT_S, Backend, Wait, Write
+from tenure.core.backend import TIMEOUT_S, Backend, Subscriber, Wait, Write
 from tenure.core.facts import BackendFacts
 from tenure.core.held_leases import HeldLeases
 from tenure.core.index import Indexed, Taken, Want
 from tenure.core.lease_state import LeaseState, local_deadline
-from tenure.core.promises import Promises
+from tenure.core.promises import Promises, unsupported
 from tenure.core.values import Extended, LeaderGroupState, LeaderInfo, LeaseInfo, NotHeld, Outcome, Record
 from tenure.runtime.call_loop import CallLoop
 from tenure.runtime.env import LoopEnv, default_node_id
@@ -119,7 +120,7 @@ class PlainBackend(Backend):
             self.held.add(lease, None)
             return [lease]
 
-        return Step(self.loop, grant, lambda leases: self.begin_release(leases[0], Outcome.NOT_STARTED, None))
+        return Step(self.loop, grant, lambda leases: begin_release(self, leases[0], Outcome.NOT_STARTED, None))
 
     def _prolong(self, slot: Slot, lease_ms: int) -> None:
         now = self.loop.clock()
@@ -246,13 +247,24 @@ class PlainBackend(Backend):
     def queue_sizes(self, prefix: str, timeout_s: float) -> Step:
         return Step(self.loop, lambda: self._index.sizes(prefix))
 
-    def subscribe(self, on_message: Callable[[str], object]) -> Callable[[], object]:
-        self._subscribers.append(on_message)
-        return lambda: self._subscribers.remove(on_message)
+    def subscribe(self, on_wake: Subscriber, on_message: Subscriber | None = None) -> Callable[[], object]:
+        receiver = on_message or (lambda _: None)
+        self._woken.append(on_wake)
+        self._subscribers.append(receiver)
 
-    def on_wake(self, woken: Callable[[str], object]) -> Callable[[], object]:
-        self._woken.append(woken)
-        return lambda: self._woken.remove(woken)
+        def unsubscribe() -> None:
+            self._woken.remove(on_wake)
+            self._subscribers.remove(receiver)
+
+        return unsubscribe
+
+    def losses(self, timeout_s: float) -> Step:
+        return Step(self.loop, tuple)
+
+    def _watch(self, *args: Any, **kwargs: Any) -> Any:
+        raise unsupported("watch", self.promises)
+
+    newest_event = events = record_feed = lease_history = _watch
 
     def _publish(self, callbacks: list[Callable[[str], object]], text: str) -> None:
         for callback in callbacks if text else ():

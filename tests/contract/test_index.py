@@ -89,7 +89,7 @@ class Client:
                 self.woken.append(name.removeprefix(self.prefix))
 
         unsubscribe = []
-        self.backend.loop.post(lambda: unsubscribe.append(self.backend.on_wake(woken)))
+        self.backend.loop.post(lambda: unsubscribe.append(self.backend.subscribe(woken)))
         eventually(lambda: unsubscribe, TIMEOUT_S)
         try:
             yield self

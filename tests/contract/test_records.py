@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from tenure import FencedError, UsageError
+from tenure.core.backend import group_of
 from tenure.errors import VersionConflictError
 from tenure.types import Record
 from tests.contract.conftest import CoordinatorPair
@@ -222,7 +223,7 @@ def test_listing_has_each_key_once_and_is_sorted_on_raft(pair: CoordinatorPair, 
 @pytest.mark.needs("raft_group")
 def test_records_used_grows_after_large_write(pair: CoordinatorPair, name: str) -> None:
     backend = pair.other._backend
-    before = backend.run(backend.records_used(5.0))
+    before = backend.run(group_of(backend, "capacity").records_used(5.0))
     pair.one.records.put(name, bytes(1 << 15))
     assert backend.limits_records
-    assert before < backend.run(backend.records_used(5.0)) < 1
+    assert before < backend.run(group_of(backend, "capacity").records_used(5.0)) < 1

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 import tenure
+from tenure.core.api.lease import begin_release
 from tenure.core.values import Outcome
 from tenure.electors import AsyncLeaderElector
 from tenure.recipes import AsyncLimit, Limit
@@ -158,7 +159,7 @@ def left_held(coordinator: tenure.Coordinator) -> bool:
     eventually(lambda: not backend.loop.tasks)
     left = list(backend.held.leases.values())
     for each in left:
-        backend.begin_release(each, Outcome.NOT_STARTED, None)
+        begin_release(backend, each, Outcome.NOT_STARTED, None)
     eventually(lambda: not list(coordinator.leases()) and is_free(coordinator))
     return bool(left)
 

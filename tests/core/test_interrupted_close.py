@@ -13,7 +13,6 @@ import pytest
 import tenure
 from tenure._connect_raft import raft_of
 from tenure._coordinator import Coordinator
-from tenure.core import backend
 from tests.support import eventually
 
 pytestmark = pytest.mark.quick
@@ -117,7 +116,7 @@ def test_interrupted_close_still_stops_io_thread(give_up: Callable[[Coordinator]
 @pytest.mark.shows("D3")
 def test_close_timeout_unblocks_concurrent_close(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tenure.core.shutdown.FLUSH_S", 0.0)
-    monkeypatch.setattr(backend, "CLOSE_GRACE_S", 0.0)
+    monkeypatch.setattr("tenure.core.shutdown.CLOSE_GRACE_S", 0.0)
     opened = tenure.local()
     held = opened.acquire("job")
     assert held is not None

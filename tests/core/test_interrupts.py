@@ -24,6 +24,7 @@ import pytest
 import tenure
 from tenure import LeaderElector
 from tenure._connect_raft import raft_of
+from tenure.core.api.lease import begin_release
 from tenure.core.values import Outcome
 from tenure.runtime.env import new_loop
 from tenure.runtime.waiters import TaskWaiter
@@ -241,7 +242,7 @@ def test_exception_from_signal_handler_propagates(
             break
         # Clean up the lease in case the exception came after ``acquire`` but before the ``with`` block was entered.
         for lease in list(raft_of(client).held.leases.values()):
-            raft_of(client).begin_release(lease, Outcome.CANCELLED, None)
+            begin_release(raft_of(client), lease, Outcome.CANCELLED, None)
         eventually(functools.partial(is_free, client))
     assert at > 50
 
@@ -249,7 +250,7 @@ def test_exception_from_signal_handler_propagates(
 @pytest.mark.parametrize("operation", ["acquire", "acquire_all"])
 def test_task_interrupted_right_after_grant_leaves_no_lease(operation: str) -> None:
     with tenure.local() as coordinator:
-        what: object = ["job"] if operation == "acquire_all" else "job"
+        what: object = ["job", "other"] if operation == "acquire_all" else "job"
         assert interrupted_at(1, lambda: asyncio.run(getattr(coordinator.aio, operation)(what)), (f"{CORE}/lease.py",))
         eventually(functools.partial(is_free, coordinator), what="the lock is free")
 

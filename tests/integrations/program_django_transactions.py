@@ -190,7 +190,7 @@ class InProduction(unittest.TestCase):
     def test_submit_writes_to_the_outbox_before_the_commit(self) -> None:
         outbox = Mock(insertion=lambda job, *_: ("INSERT INTO invoices VALUES (?)", job))
         with (
-            patch.object(coordinator._backend, "outbox", outbox),
+            patch.object(coordinator._backend, "outbox", Mock(table=outbox)),
             patch("tenure.jobs.transactions.outbox.reaches_store", return_value=True),
             transaction.atomic(),
         ):

@@ -44,7 +44,7 @@ class Counts:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.sent: list[str] = []
         self.rows = self.notifications = 0
-        finished, notified, on_wake = StoreLoop.finished, StoreLoop.on_notification, RaftBackend.on_wake
+        finished, notified, on_wake = StoreLoop.finished, StoreLoop.on_notification, RaftBackend.subscribe
         pages, take, index_page = BackendAccess._all_pages, BackendAccess.take, BackendAccess.index_page
 
         def count_store(loop: StoreLoop, jobs: list[Any], answers: list[Any]) -> None:
@@ -67,12 +67,12 @@ class Counts:
             self.notifications += 1
             notified(loop, key, payload)
 
-        def count_wakes(backend: RaftBackend, woken: Callable[[str], object]) -> Any:
+        def count_wakes(backend: RaftBackend, woken: Callable[[str], object], on_message: Any) -> Any:
             def counted(name: str) -> None:
                 self.notifications += 1
                 woken(name)
 
-            return on_wake(backend, counted)
+            return on_wake(backend, counted, on_message)
 
         async def count_pages(storage: BackendAccess, *args: Any) -> Any:
             found = await pages(storage, *args)
@@ -92,7 +92,7 @@ class Counts:
         monkeypatch.setattr(StoreLoop, "finished", count_store)
         monkeypatch.setattr(connection, "pack", count_raft)
         monkeypatch.setattr(StoreLoop, "on_notification", count_notification)
-        monkeypatch.setattr(RaftBackend, "on_wake", count_wakes)
+        monkeypatch.setattr(RaftBackend, "subscribe", count_wakes)
         monkeypatch.setattr(BackendAccess, "_all_pages", count_pages)
         monkeypatch.setattr(BackendAccess, "take", count_taken)
         monkeypatch.setattr(BackendAccess, "index_page", count_indexed)

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable, Iterator
 from datetime import datetime, timedelta, timezone
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 from unittest.mock import Mock
 
 import pytest
@@ -22,6 +22,8 @@ from tenure.jobs.storage.access import BackendAccess
 from tenure.jobs.transactions import outbox
 from tenure.jobs.worker import dispatcher
 from tenure.runtime.steps import without_loop
+from tenure.stores.backend import outbox_access
+from tenure.stores.runner import StoreLoop
 from tenure.testing import FakeCoordinator, JobDriver, eventually
 from tests.jobs.support_jobs import DAY, Killed, before_write, kill, states, stored
 from tests.jobs.support_transactions import POSTGRESQL, Shop, awaited
@@ -158,7 +160,9 @@ def test_row_is_deleted_only_after_its_run_exists(tmp_path: Path, monkeypatch: p
     with tenure.connect(f"memory://{tmp_path.name}") as store:
         run = definition_of(tenure.job(store, "job")(print)).new_run("a")
         rows = [OutboxRow(1, "job", run.created, outbox._as_text(run).encode(), "")]
-        store._backend.outbox = Mock(rows=lambda *_: list(rows), delete=lambda *_: rows.clear())
+        store._backend.outbox = outbox_access(
+            cast(StoreLoop, store._backend.loop), Mock(rows=lambda *_: list(rows), delete=lambda *_: rows.clear())
+        )
         before_write(monkeypatch, lambda key, value: key.startswith("job/run/"), kill)
         with pytest.raises(Killed):
             move(store)
@@ -175,7 +179,10 @@ class Backlog:
         self.left: dict[int, OutboxRow] = {}
         for id in range(1, count + 1):
             self.add(id)
-        store._backend.outbox = Mock(rows=self._rows, delete=lambda ids, *_: [self.left.pop(id, 0) for id in ids])
+        store._backend.outbox = outbox_access(
+            cast(StoreLoop, store._backend.loop),
+            Mock(rows=self._rows, delete=lambda ids, *_: [self.left.pop(id, 0) for id in ids]),
+        )
 
     def add(self, id: int) -> None:
         self.left[id] = OutboxRow(id, "job", 0.0, outbox._as_text(self._job.new_run(str(id))).encode(), "")

@@ -97,11 +97,11 @@ def put(coordinator: tenure.Coordinator, key: str, position: Position, **fields:
     call(coordinator, "write_record", Write(key.encode(), b"", None, None, position=position)._replace(**fields))
 
 
-def collect(coordinator: tenure.Coordinator, method: str) -> list[str]:
-    """Subscribe with this method of the backend, and return the list that receives everything but empty strings."""
+def collect(coordinator: tenure.Coordinator, callback: str) -> list[str]:
+    """Subscribe with this callback, and return the list that receives everything but empty strings."""
     backend, received, subscribed = coordinator._backend, list[str](), list[object]()
-    subscribe = getattr(backend, method)
-    backend.loop.post(lambda: subscribed.append(subscribe(lambda text: received.append(text) if text else None)))
+    callbacks = {"on_wake": lambda _: None, callback: lambda text: received.append(text) if text else None}
+    backend.loop.post(lambda: subscribed.append(backend.subscribe(**callbacks)))
     eventually(lambda: subscribed, TIMEOUT_S)
     return received
 
@@ -144,7 +144,7 @@ def test_unreadable_record_does_not_end_a_listing(url: str, coordinator: tenure.
 @pytest.mark.usefixtures("without_index")
 def test_without_waiting_lists_a_write_wakes_every_client(url: str) -> None:
     with tenure.connect(url) as one, tenure.connect(url) as other:
-        woken, messages = [collect(each, "on_wake") for each in (one, other)], collect(other, "subscribe")
+        woken, messages = [collect(each, "on_wake") for each in (one, other)], collect(other, "on_message")
         eventually(lambda: one._backend.is_woken_remotely() and other._backend.is_woken_remotely(), TIMEOUT_S)
         put(one, "job/a", Position("q", 1), message="@first@")
         put(one, "job/b", Position("q", 1, wakes="list"), message="second")

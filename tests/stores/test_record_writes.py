@@ -53,7 +53,7 @@ def write(coordinator: tenure.Coordinator, value: bytes | None, expected: int | 
 
 def subscribe(coordinator: tenure.Coordinator) -> tuple[queue.SimpleQueue[str], Any]:
     backend, messages, ends = coordinator._backend, queue.SimpleQueue[str](), queue.SimpleQueue[Any]()
-    backend.loop.post(lambda: ends.put(backend.subscribe(messages.put)))
+    backend.loop.post(lambda: ends.put(backend.subscribe(lambda _: None, messages.put)))
     return messages, ends.get(timeout=10)
 
 
@@ -168,7 +168,7 @@ def test_subscribers_receive_only_record_messages(
 ) -> None:
     messages, _ = subscribe(coordinator)
     assert messages.get(timeout=10) == ""
-    assert coordinator._backend.receives_remote_messages()
+    assert coordinator._backend.is_woken_remotely()
     held(other)
     other.revoke("job", force=True)
     write(other, b"", message="theirs")
@@ -185,7 +185,7 @@ def test_own_messages_are_delivered_without_listener(url: str) -> None:
         (messages, end), (others, _) = subscribe(coordinator), subscribe(coordinator)
         write(coordinator, b"", message="first")
         assert messages.get(timeout=10) == "first"
-        assert not coordinator._backend.receives_remote_messages()
+        assert not coordinator._backend.is_woken_remotely()
         coordinator._backend.loop.post(end)
         write(coordinator, b"", message="second")
         eventually(lambda: others.qsize() == 2, 10.0, "the remaining subscriber has both messages")
@@ -201,17 +201,17 @@ def test_messages_reach_other_processes_and_a_reconnection_is_reported(kind: typ
     ):
         messages, _ = subscribe(listener)
         assert messages.get(timeout=30) == ""
-        assert listener._backend.receives_remote_messages()
+        assert listener._backend.is_woken_remotely()
         write(writer, b"", 0, message="ready:job/1")
         write(writer, None, message="cancelled", purge=True)
         assert [messages.get(timeout=30) for _ in range(2)] == ["ready:job/1", "cancelled"]
         assert list(listener.records.list()) == []
         server.stop()
         assert messages.get(timeout=30) == ""
-        assert not listener._backend.receives_remote_messages()
+        assert not listener._backend.is_woken_remotely()
         server.start()
         assert messages.get(timeout=30) == ""
-        assert listener._backend.receives_remote_messages()
+        assert listener._backend.is_woken_remotely()
 
 
 @pytest.mark.quick

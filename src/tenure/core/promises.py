@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final, Literal
 
+from tenure.runtime.errors import UsageError
+
 POOLER_WARNING: Final = (
     "A connection pooler is in use, so waiters poll instead of being notified, and leases can expire while the pool "
     "is full. Connect directly, or give tenure its own pool"
@@ -100,3 +102,9 @@ def may_lose_writes_unnoticed(promises: Promises) -> bool:
     On PostgreSQL, every crash and failover starts a new epoch.
     """
     return promises.records == "may_lose_writes" and promises.store != "postgresql"
+
+
+def unsupported(about: str, promises: Promises) -> UsageError:
+    return UsageError(
+        f"{about} is not supported on {promises.store}", "see coordinator.promises for the supported features"
+    )

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import weakref
+from collections.abc import Awaitable, Callable
 from typing import Any, Final, Protocol
 
 from tenure.core.held_leases import HeldLeases
@@ -10,10 +11,15 @@ from tenure.runtime import logs
 from tenure.runtime.call_loop import CallLoop
 from tenure.runtime.env import Timer
 from tenure.runtime.io_thread import ExitHook, IoThread, at_exit, forget_exit
-from tenure.runtime.waiters import ThreadWaiter
+from tenure.runtime.steps import without_loop
+from tenure.runtime.waiters import TaskWaiter, ThreadWaiter
 
 logger = logs.Logger(__name__)
 
+CLOSE_LIMIT_S: Final = 5.0
+# How long the runs of an unclosed job get to finish when its coordinator closes or its process exits.
+CLOSE_JOBS_S: Final = 30.0
+CLOSE_GRACE_S: Final = 1.0
 CLOSE_POLL_S: Final = 0.01
 FLUSH_S: Final = 1.0
 EXIT_S: Final = 1.5
@@ -41,11 +47,17 @@ class Shutdown(ExitHook):
     It references the backend's components rather than the backend itself, so that an unused backend can be
     garbage-collected.
 
+    Attributes:
+        close_jobs: set by the job engine. ``close_jobs(shutdown, limit_s, blocking)`` closes the backend's jobs, waits
+            for their runs, and returns the seconds that this took. If ``blocking`` is true, it never suspends.
+
     Args:
         io: the backend's own I/O thread, if it has one. The thread stops when the backend does.
         at_close: called on the I/O thread after the last request has been sent.
         drain: an optional final wait before stopping. Closing with a limit of 0 skips it.
     """
+
+    close_jobs: Callable[[Shutdown, float, bool], Awaitable[float]] | None = None
 
     def __init__(
         self,
@@ -72,6 +84,52 @@ class Shutdown(ExitHook):
         """Return whether the backend can still complete calls."""
         return not self._loop.stopped and (self._io is None or self._io.alive)
 
+    def close(self, limit_s: float | None) -> None:
+        """Close the backend and wait for it to stop. If interrupted, closing continues in the background.
+
+        A limit of None allows ``CLOSE_JOBS_S`` for jobs and then ``CLOSE_LIMIT_S`` for other lease holders.
+        """
+        waiter = ThreadWaiter()
+        try:
+            limit_s = without_loop(self._finish_jobs(limit_s, blocking=True))
+            if self.begin(limit_s, lambda: waiter.finish(None)):
+                waiter.wait_for(self.longest_s(limit_s) + CLOSE_GRACE_S)
+        except BaseException:
+            self.close_soon(limit_s)
+            raise
+        self.end()
+
+    async def close_async(self, limit_s: float | None) -> None:
+        """The asyncio version of ``close``."""
+        try:
+            limit_s = await self._finish_jobs(limit_s, blocking=False)
+            waiter = TaskWaiter()
+            if self.begin(limit_s, lambda: waiter.finish(None)):
+                await waiter.future
+        except BaseException:
+            self.close_soon(limit_s)
+            raise
+        self.end()
+
+    def close_soon(self, limit_s: float | None) -> None:
+        """Close the backend in the background, without letting its jobs finish first."""
+        if not self.begin(CLOSE_LIMIT_S if limit_s is None else limit_s, self.end):
+            self.end()
+
+    async def _finish_jobs(self, limit_s: float | None, *, blocking: bool) -> float:
+        """Start the drain, close the backend's jobs, and return the limit that remains for other lease holders."""
+        if limit_s != 0:
+            self.announce()
+        jobs_s = CLOSE_JOBS_S if limit_s is None else limit_s - min(limit_s / 4, CLOSE_LIMIT_S)
+        took_s = 0.0
+        if self.close_jobs is not None and jobs_s and self.alive():
+            took_s = await self.close_jobs(self, jobs_s, blocking)
+        return CLOSE_LIMIT_S if limit_s is None else limit_s - min(took_s, jobs_s)
+
+    def close_when_unreferenced(self, backend: object) -> None:
+        """Shut down automatically once the backend is garbage-collected and has no leases or pending calls."""
+        weakref.finalize(backend, self.end_when_idle).atexit = False
+
     def longest_s(self, limit_s: float) -> float:
         """Return the maximum number of seconds that closing with this limit can take."""
         drain = self.drain
@@ -90,11 +148,6 @@ class Shutdown(ExitHook):
         held are left to expire. If this is called several times, the earliest deadline applies.
         """
         return self.alive() and self._loop.post(self._begin, limit_s, done, notify_holders)
-
-    def begin_and_end(self, limit_s: float) -> None:
-        """Close the backend in the background, and stop the I/O thread afterwards."""
-        if not self.begin(limit_s, self.end):
-            self.end()
 
     def end(self) -> None:
         """Stop the I/O thread. Call this after the backend has stopped."""
@@ -127,7 +180,7 @@ class Shutdown(ExitHook):
         if self._held.leases or self._loop.live:
             self._loop.call_later(IDLE_POLL_S, self._close_if_idle)
         elif not self._loop.closing:
-            self.begin_and_end(0.0)
+            self.close_soon(0.0)
 
     def _begin(self, limit_s: float, done: Callable[[], object], notify_holders: bool) -> None:
         loop = self._loop

@@ -280,7 +280,7 @@ class Application(ABC):
                 yield
             finally:
                 for client in earlier:
-                    await client.close_async(None)
+                    await client.shutdown.close_async(None)
                 await self.coordinator.aio.close()
                 self.coordinator._backends.reopen()
         finally:

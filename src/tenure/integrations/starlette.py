@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from tenure._coordinator import Coordinator
 from tenure.core import arguments
+from tenure.core.api.base import rollout_probe
 from tenure.core.api.lease import AsyncLease
 from tenure.integrations._application import Application
 from tenure.integrations._environment import Settings, checked
@@ -186,7 +187,7 @@ class Tenure(Application):
         do not use it as the readiness probe of an application that can serve requests without the backend.
         """
         self._check_running()
-        if self.coordinator._backend.rollout_ready is not None:
+        if rollout_probe(self.coordinator._backend) is not None:
             if self.coordinator.rollout_ready():
                 return JSONResponse({"ready": True})
             return JSONResponse({"ready": False, "reason": "this replica is still joining its Raft group"}, 503)

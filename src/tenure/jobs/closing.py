@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 from weakref import WeakSet
 
-from tenure.core.backend import CLOSE_JOBS_S, Backend
+from tenure.core.shutdown import CLOSE_JOBS_S, Shutdown
 from tenure.electors import context
 from tenure.jobs.definition import Definition
 from tenure.jobs.storage import is_run_lease_of
@@ -34,7 +34,7 @@ UNREGISTER_WAIT_S: Final = 2.0
 POLL_S: Final = 0.02
 
 _active: Final[PerProcess[dict[ActiveJob, None]]] = PerProcess(dict)
-_closing: Final[WeakSet[Backend]] = WeakSet()
+_closing: Final[WeakSet[Shutdown]] = WeakSet()
 
 
 class ActiveJob:
@@ -50,13 +50,13 @@ class ActiveJob:
         self._loop = None if job.storage.blocks else asyncio.get_running_loop()
         # Only a started blocking job has its own threads.
         self._needs_thread = None if served is not None and job.storage.blocks else threading.get_ident()
-        self.backend.close_jobs = _close_before_backend
+        self.backend.shutdown.close_jobs = _close_before_backend
         if served is None and current_call.get() is not None:
             # This call is part of another job's run, which must be allowed to finish.
             return
         # Register before checking, so that a concurrent ``close`` either sees this job or is seen here.
         _active.get()[self] = None
-        if self.backend in _closing:
+        if self.backend.shutdown in _closing:
             self.forget()
             raise closed_error(f"job {job.name!r}")
         if served is not None:
@@ -104,9 +104,9 @@ def _close_at_exit(**_: object) -> None:
     without_loop(_close(jobs, CLOSE_JOBS_S, blocking=True))
 
 
-async def _close_before_backend(backend: Backend, limit_s: float, blocking: bool) -> float:
-    _closing.add(backend)
-    return await _close([each for each in _active.get().copy() if each.backend is backend], limit_s, blocking)
+async def _close_before_backend(shutdown: Shutdown, limit_s: float, blocking: bool) -> float:
+    _closing.add(shutdown)
+    return await _close([each for each in _active.get().copy() if each.backend.shutdown is shutdown], limit_s, blocking)
 
 
 async def _close(jobs: list[ActiveJob], limit_s: float, blocking: bool) -> float:

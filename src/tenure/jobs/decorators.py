@@ -396,12 +396,12 @@ class Job(_JobBase[F_co]):
         self._stop_new_runs()
         if self._served is not None and self._may_wait() and not on_io_thread() and not threads_stopped():
             try:
-                while not self._served.idle.done() and self._active.backend.alive():
+                while not self._served.idle.done() and self._active.backend.shutdown.alive():
                     concurrent.futures.wait([self._served.idle], ALIVE_CHECK_S)
             finally:
                 # If Ctrl-C interrupted the wait, do not wait again when the coordinator closes or at exit.
                 self._active.forget()
-            if self._active.backend.alive():
+            if self._active.backend.shutdown.alive():
                 concurrent.futures.wait([self._served.gone], UNREGISTER_WAIT_S)
 
     def __enter__(self) -> Job[F_co]:
@@ -462,11 +462,11 @@ class AsyncJob(_JobBase[F_co]):
         if self._served is not None and self._may_wait():
             try:
                 idle = asyncio.wrap_future(self._served.idle)
-                while not idle.done() and self._active.backend.alive():
+                while not idle.done() and self._active.backend.shutdown.alive():
                     await asyncio.wait({idle}, timeout=ALIVE_CHECK_S)
             finally:
                 self._active.forget()
-            if self._active.backend.alive():
+            if self._active.backend.shutdown.alive():
                 await asyncio.wait({asyncio.wrap_future(self._served.gone)}, timeout=UNREGISTER_WAIT_S)
 
     async def __aenter__(self) -> AsyncJob[F_co]:

@@ -15,6 +15,7 @@ from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 from tenure.core import arguments
 from tenure.core.api.coordinator import AnyCoordinator
 from tenure.core.arguments import Seconds
+from tenure.core.backend import is_draining
 from tenure.core.limits import RENEWED_LEASE_S
 from tenure.electors.callables import check_returned
 from tenure.jobs.model.records import LATE_AFTER_S, OncePer, Origin, Registration, StoredRun
@@ -353,7 +354,7 @@ class Definition:
 
         Such a call may belong to a web request that the drain is waiting for, so it may proceed at first.
         """
-        return self.storage.backend.is_draining(DIRECT_RUN_DRAIN_S if direct else 0.0)
+        return is_draining(self.storage.backend, DIRECT_RUN_DRAIN_S if direct else 0.0)
 
     def should_retry_write(self) -> bool:
         """Return whether to retry a failed write that does not need a lease. During shutdown, retries are limited."""

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+import threading
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
 from typing import Any, Final
@@ -12,6 +13,7 @@ from weakref import WeakSet
 
 from tenure.core.arguments import Seconds, shown
 from tenure.jobs.definition import YEARS_MS, Definition, check_arguments, seconds, signature_of
+from tenure.jobs.execution.direct import IoTask
 from tenure.jobs.model import states
 from tenure.jobs.model.codec import NewerFormat, encode
 from tenure.jobs.model.records import Origin, Registration, StoredRun
@@ -20,7 +22,7 @@ from tenure.jobs.storage import ID_MAX_CHARACTERS, JobStorage, capacity, key_of
 from tenure.jobs.transactions import outbox
 from tenure.observe.jobs import submitter_traceparent
 from tenure.runtime.errors import CoordinationError, Indeterminate, UsageError
-from tenure.runtime.waiters import Awaited
+from tenure.runtime.waiters import ALIVE_CHECK_S, report_blocked_loop, while_blocked
 
 ARGUMENTS_MAX_BYTES: Final = 16_384
 # ``submit_many`` keeps this many writes in flight, so that the backend can send them in batches.
@@ -91,7 +93,18 @@ async def add_runs(storage: JobStorage, runs: Sequence[StoredRun]) -> int:
         return await _add_concurrently(storage, runs)
     backend, _ = storage.coordinator._open("submit_many", None)
     awaitable = JobStorage(storage.coordinator.aio)
-    return backend.run(_TaskCall(lambda: _add_concurrently(awaitable, runs)))
+    backend.loop.check_blocking()
+    report_blocked_loop()
+    ended = threading.Event()
+    # Concurrent requests need an event loop, so borrow that of the I/O thread.
+    task = IoTask(backend, lambda: _add_concurrently(awaitable, runs), ended.set)
+    try:
+        while task.pending and not ended.wait(ALIVE_CHECK_S):
+            while_blocked.get()()
+    finally:
+        task.cancel()
+    detail = "the coordinator was closed while runs were being submitted"
+    return task.result(Indeterminate(detail, "connect again, and submit the whole list again", retryable=False))
 
 
 async def _add_concurrently(storage: JobStorage, runs: Sequence[StoredRun]) -> int:
@@ -116,34 +129,6 @@ async def _add_concurrently(storage: JobStorage, runs: Sequence[StoredRun]) -> i
         "submit the whole list again, which skips the runs that exist",
         retryable=errors[0].retryable,
     ) from errors[0]
-
-
-class _TaskCall(Awaited):
-    """A backend call that runs a coroutine on the I/O thread, so that a blocking job can make concurrent requests."""
-
-    def __init__(self, work: Callable[[], Coroutine[Any, Any, int]]) -> None:
-        self._work = work
-        self._task: asyncio.Task[int] | None = None
-
-    def begin(self) -> None:
-        self._task = asyncio.get_running_loop().create_task(self._work(), name="tenure submit_many")
-        self._task.add_done_callback(self._ended)
-
-    def _ended(self, task: asyncio.Task[int]) -> None:
-        if task.cancelled():
-            self.on_stopped()
-        elif (error := task.exception()) is not None:
-            self.finish(None, error)
-        else:
-            self.finish(task.result())
-
-    def give_up(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
-
-    def on_stopped(self) -> None:
-        detail = "the coordinator was closed while runs were being submitted"
-        self.finish(None, Indeterminate(detail, "connect again, and submit the whole list again", retryable=False))
 
 
 class Submitter:

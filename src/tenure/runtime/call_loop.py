@@ -13,6 +13,7 @@ from typing import Any, Protocol, TypeVar
 
 from tenure.runtime import logs
 from tenure.runtime.env import Timers, is_closed_loop
+from tenure.runtime.errors import UsageError, closed_error
 from tenure.runtime.forks import this_process
 from tenure.runtime.waiters import Waiter
 
@@ -101,6 +102,28 @@ class CallLoop:
     def on_thread(self) -> bool:
         """Whether the calling thread is this loop's I/O thread."""
         return threading.get_ident() == self.thread
+
+    def check_process(self) -> None:
+        """Raise UsageError if this process is a forked child of the one that opened the backend."""
+        if self.forked:
+            raise UsageError(
+                "this lease or watch belongs to the parent of this forked process",
+                "create a new one from the coordinator after the fork",
+            )
+
+    def check_open(self, about: str) -> None:
+        """Raise UsageError in a forked child, or if the backend is closing."""
+        self.check_process()
+        if self.closing:
+            raise closed_error(about)
+
+    def check_blocking(self) -> None:
+        """Raise UsageError in a forked child, or on the I/O thread, where a blocking call would deadlock."""
+        self.check_process()
+        if self.on_thread:
+            raise UsageError(
+                "a blocking call on the coordinator's own I/O thread would deadlock", "use coordinator.aio instead"
+            )
 
     def wall(self) -> float:
         return self._env.wall()

@@ -11,7 +11,20 @@ from dataclasses import replace
 from typing import Any, Final, TypeVar
 
 from tenure.core.arguments import AcquireSpec
-from tenure.core.backend import Backend, Election, EventPage, Grants, Loss, Page, Wait, WatchFeed, Write
+from tenure.core.backend import (
+    Backend,
+    Election,
+    EventPage,
+    Grants,
+    Loss,
+    Outbox,
+    OutboxAccess,
+    Page,
+    Subscriber,
+    Wait,
+    WatchFeed,
+    Write,
+)
 from tenure.core.candidates import Candidacy, CandidateInfo, Candidates, Strategy
 from tenure.core.facts import BackendFacts
 from tenure.core.held_leases import HeldLeases
@@ -40,7 +53,7 @@ from tenure.stores.rules.leases import LeaseRules
 from tenure.stores.rules.records import read_record
 from tenure.stores.rules.requests import CountQueues, OutboxCall, Rule
 from tenure.stores.rules.sweep import IDLE_S, Sweep
-from tenure.stores.runner import StoreLoop, Subscribers
+from tenure.stores.runner import StoreLoop
 from tenure.stores.store import Store
 from tenure.stores.tasks import Task
 from tenure.stores.views import StoreRecordFeed, Views
@@ -64,6 +77,13 @@ def _sweep(holding: Holding) -> None:
         task = holding.spawn("sweep", lambda _: sweep.run(), float("inf"))
         task.background = True
         task.ended = lambda _: loop.call_later(IDLE_S * loop.random.uniform(1.0, 1.2), _sweep, holding)
+
+
+def outbox_access(loop: StoreLoop, table: Outbox) -> OutboxAccess:
+    def rule(method: Callable[[float], Any]) -> Rule[Any]:
+        return (yield OutboxCall(method))
+
+    return OutboxAccess(table, lambda method, timeout_s: Task(loop, "outbox", lambda _: rule(method), timeout_s))
 
 
 class StoreBackend(Backend):
@@ -103,7 +123,8 @@ class StoreBackend(Backend):
         )
         self._known = known or Promises(target.shown.partition(":")[0], loss="noticed", records="may_lose_writes")
         self.documents = Documents(loop, loop.store.clock_step, target.clocks, loop.store.reuses_versions)
-        self.outbox = loop.store.outbox()
+        if (table := loop.store.outbox()) is not None:
+            self.outbox = outbox_access(loop, table)
         self.grace = Grace(self.documents, target.grace_s, lambda: loop.store.durability)
         self._rules = LeaseRules(self.documents, self.grace, loop.store.fences_transactions)
         self._holding = Holding(loop, self.held, self._rules, self.timeout_s)
@@ -138,8 +159,6 @@ class StoreBackend(Backend):
 
     def acquire(self, spec: AcquireSpec, timeout_s: float) -> Call[Grants]:
         return self._holding.acquire(spec, timeout_s)
-
-    acquire_all = acquire
 
     def extend(self, lease: LeaseState, lease_ms: int) -> Call[ExtendOutcome]:
         return self._holding.extend(lease, lease_ms)
@@ -241,11 +260,21 @@ class StoreBackend(Backend):
 
         return self.task("count", rule, timeout_s)
 
-    def on_wake(self, woken: Callable[[str], object]) -> Callable[[], object]:
-        unsubscribe = self._subscribe(self.loop.wake_subscribers, woken)
+    def subscribe(self, on_wake: Subscriber, on_message: Subscriber | None = None) -> Callable[[], object]:
+        loop = self.loop
+        subscription = object()
+        loop.wake_subscribers[subscription] = on_wake
+        if on_message is not None:
+            loop.subscribers[subscription] = on_message
+        if loop.promises is None:
+            # Send a request now, because the notification listener only starts after the store's first response has
+            # shown that it supports notifications.
+            self._holding.spawn("connect", lambda _: self.documents.read(ROOT)).background = True
+        loop.listen()
 
         def leave() -> None:
-            unsubscribe()
+            loop.wake_subscribers.pop(subscription, None)
+            loop.subscribers.pop(subscription, None)
             if self._waiting and not self.loop.wake_subscribers:
                 self.take([want._replace(limit=0) for want in self._waiting.values()], LEAVE_LISTS_S).begin()
 
@@ -265,30 +294,6 @@ class StoreBackend(Backend):
 
     def losses(self, timeout_s: float) -> Call[tuple[Loss, ...]]:
         return self.task("losses", lambda _: self.grace.losses(), timeout_s)
-
-    def subscribe(self, on_message: Callable[[str], object]) -> Callable[[], object]:
-        return self._subscribe(self.loop.subscribers, on_message)
-
-    def _subscribe(self, subscribers: Subscribers, callback: Callable[[str], object]) -> Callable[[], object]:
-        loop = self.loop
-        subscription = object()
-        subscribers[subscription] = callback
-        if loop.promises is None:
-            # Send a request now, because the notification listener only starts after the store's first response has
-            # shown that it supports notifications.
-            self._holding.spawn("connect", lambda _: self.documents.read(ROOT)).background = True
-        loop.listen()
-        return lambda: subscribers.pop(subscription, None)
-
-    def call_outbox(self, call: Callable[[float], T], timeout_s: float) -> Call[T]:
-        def rule(task: Task[T]) -> Rule[T]:
-            answer: T = yield OutboxCall(call)
-            return answer
-
-        return self.task("outbox", rule, timeout_s)
-
-    def receives_remote_messages(self) -> bool:
-        return self.loop.receives_remote_messages()
 
     # Methods that watch leases and records for changes.
 

@@ -41,7 +41,7 @@ def _temporary_backend(target: Target, timeout_s: float) -> Iterator[StoreBacken
     try:
         yield backend
     finally:
-        backend.close(0.0)
+        backend.shutdown.close(0.0)
         logs.flush()
 
 
@@ -100,7 +100,7 @@ def _set_up_marker(target: Target) -> bool:
 
 def _open(target: Target, timeout_s: float, known: Promises | None, node_id: str | None) -> StoreBackend:
     backend = StoreBackend(target, timeout_s, known, witness=_set_up_marker(target), node_id=node_id)
-    backend.close_when_unreferenced()
+    backend.shutdown.close_when_unreferenced(backend)
     return backend
 
 

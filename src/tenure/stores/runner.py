@@ -85,8 +85,8 @@ class StoreLoop(CallLoop):
         wait_queues: the ``WaitQueue`` for each key that tasks are waiting for.
         waiting: the callbacks that wake waiters on a notification, by key and waiter id.
         listening: whether this process is currently receiving notifications from the store.
-        subscribers: the callbacks registered with ``Backend.subscribe``.
-        wake_subscribers: the callbacks registered with ``Backend.on_wake``.
+        subscribers: the ``on_message`` callbacks of ``Backend.subscribe``.
+        wake_subscribers: its ``on_wake`` callbacks.
         changed: a callback that makes the holders of a key check their leases. An empty key means all holders.
         active: a callback that runs after every response from the store.
     """
@@ -165,7 +165,7 @@ class StoreLoop(CallLoop):
             self._listener.start()
 
     def receives_remote_messages(self) -> bool:
-        """See ``Backend.receives_remote_messages``."""
+        """See ``Backend.is_woken_remotely``."""
         return self.listening and self.store.delivers_wake
 
     def payload(self, message: str, waiting_list: str) -> str:

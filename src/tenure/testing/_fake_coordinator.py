@@ -182,13 +182,13 @@ class FakeCoordinator(Coordinator):
         try:
             yield
         finally:
-            if self._raft.alive():
+            if self._raft.shutdown.alive():
                 self._io.run(self._connector.unblock())
                 self._wait_until_idle()
 
     def _check(self, about: str) -> None:
-        self._raft.check_blocking()
-        self._raft.check_open(about)
+        self._raft.loop.check_blocking()
+        self._raft.loop.check_open(about)
 
     def _wait_until_idle(self) -> None:
         """Wait until the client has handled everything that the node has sent."""

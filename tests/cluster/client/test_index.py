@@ -20,7 +20,7 @@ def test_idle_subscriber_is_told_when_it_may_have_left_its_lists(fault: str) -> 
     async def scenario(world: World) -> None:
         backend, cluster = world.coordinator._backend, world.cluster
         woken: list[str] = []
-        unsubscribe = backend.on_wake(woken.append)
+        unsubscribe = backend.subscribe(woken.append)
         await world.until(backend.is_woken_remotely)
         await world.advance(10)
         woken.clear()

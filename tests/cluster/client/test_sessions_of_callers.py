@@ -27,7 +27,7 @@ from tenure.cluster.client.link.request import RequestState
 from tenure.cluster.protocol.codec import pack, unpack
 from tenure.cluster.protocol.codes import Op
 from tenure.core import arguments
-from tenure.core.api.lease import AsyncLease, Lease
+from tenure.core.api.lease import AsyncLease, Lease, begin_release
 from tenure.core.values import Extended, Outcome
 from tenure.runtime.errors import LossReason
 from tenure.runtime.waiters import ThreadWaiter
@@ -261,7 +261,7 @@ def test_a_release_stops_no_timer_that_a_newer_lease_needs() -> None:
     async def scenario(turns: ThreadSwitcher) -> None:
         world = turns.world
         lease, released = await held(world, "job", LEASE_S), turns.acquisition()[1]
-        release = partial(turns.client.begin_release, lease._state, Outcome.COMPLETED, released)
+        release = partial(begin_release, turns.client, lease._state, Outcome.COMPLETED, released)
         with turns.caller(release, turns.tracer(CLIENT, turns.to_loop)):
             other = await held(world, "other", LEASE_S)
         await world.advance(2 * LEASE_S)
@@ -280,7 +280,7 @@ def test_release_during_timer_setup_leaks_no_timer() -> None:
         def work() -> None:
             client.dispatcher.start(request, waiter)
             turns.to_loop()
-            client.begin_release(waiter.take()[0], Outcome.COMPLETED, released)
+            begin_release(client, waiter.take()[0], Outcome.COMPLETED, released)
 
         with turns.caller(work, None):
             await turns.advance_with_a_switch(0.5)

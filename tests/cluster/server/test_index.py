@@ -39,7 +39,7 @@ class Worker:
     def __init__(self, world: World, node: LocalNode) -> None:
         self.backend = RaftBackend(LocalConnector(node), env=world.env)
         self.woken: list[str] = []
-        self.backend.on_wake(lambda name: self.woken.append(name) if name else None)
+        self.backend.subscribe(lambda name: self.woken.append(name) if name else None)
 
     async def put(self, key: str, value: bytes = b"", queue: str = "q") -> None:
         write = Write(key.encode(), value, None, None, position=Position(queue, 0, 0, "list"))
@@ -59,7 +59,7 @@ def with_workers(count: int, scenario: Callable[..., Awaitable[None]]) -> None:
             await worker.take()
         await scenario(world, node, *workers)
         for worker in workers:
-            await worker.backend.close_async(0)
+            await worker.backend.shutdown.close_async(0)
         node.close()
 
     simulate(run)
@@ -81,7 +81,7 @@ def test_next_client_is_woken_only_if_the_first_does_not_answer(answers: bool) -
 
 def test_closed_connection_is_skipped_immediately() -> None:
     async def scenario(world: World, node: LocalNode, first: Worker, last: Worker) -> None:
-        await last.backend.close_async(0)
+        await last.backend.shutdown.close_async(0)
         await first.put("k")
         await world.advance(MOMENT_S)
         assert first.woken == ["list"]

@@ -11,7 +11,7 @@ import contextlib
 import itertools
 import sqlite3
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, cast
 from unittest import mock
 
 import tenure
@@ -20,7 +20,9 @@ from tenure.jobs.attempt.handles import AsyncRun
 from tenure.jobs.decorators import AsyncJob
 from tenure.jobs.transactions.databases import Database, Rows
 from tenure.stores import WAITING_LIST, Document
+from tenure.stores.backend import outbox_access
 from tenure.stores.rules.requests import OutboxCall
+from tenure.stores.runner import StoreLoop
 from tests.simulation.jobs.backends import Network, SimulatedStore, _Change, _Row
 from tests.simulation.jobs.checks import Observer
 from tests.simulation.jobs.processes import Process, Timeline
@@ -115,7 +117,7 @@ class OutboxStore(SimulatedStore):
 
     def connect(self, process: Process) -> Backend:
         backend = super().connect(process)
-        backend.outbox = self
+        backend.outbox = outbox_access(cast(StoreLoop, backend.loop), self)
         return backend
 
     def _execute(self, process: Process, request: Any) -> Any:

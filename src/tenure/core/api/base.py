@@ -11,6 +11,7 @@ import weakref
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
+from tenure.core import arguments
 from tenure.core.backend import Backend, Page, Steps
 from tenure.core.requests import Requests
 from tenure.runtime.call_loop import Call
@@ -21,6 +22,11 @@ from tenure.runtime.steps import without_loop
 
 P = ParamSpec("P")
 T = TypeVar("T")
+
+
+def rollout_probe(backend: Backend | None) -> Callable[[], bool] | None:
+    """Return the readiness check of the backend's embedded node, or None if it has no node."""
+    return None if backend is None or backend.group is None else backend.group.rollout_ready
 
 
 class Backends:
@@ -38,7 +44,7 @@ class Backends:
         self._node_id = node_id
         self._closed = False
         self.clock = boot_clock if first is None else first.loop.clock
-        self._first_rollout_ready = None if first is None else first.rollout_ready
+        self._first_rollout_ready = rollout_probe(first)
         # A bound method would create a reference cycle, which would keep an unreferenced coordinator open until the
         # garbage collector runs.
         self._per_process = PerProcess(functools.partial(Backends._open, weakref.proxy(self)))
@@ -63,7 +69,7 @@ class Backends:
 
     def rollout_ready(self) -> bool:
         try:
-            ask = self.get().rollout_ready
+            ask = rollout_probe(self.get())
         except Exception:
             # This process has no backend, but it may have been forked from one with a node.
             ask = self._first_rollout_ready
@@ -131,7 +137,7 @@ class ApiBase:
         backend = self._backends.get()
         if backend.loop.closing:
             raise closed_error(about)
-        return backend, backend.timeout(timeout)
+        return backend, backend.timeout_s if timeout is None else arguments.timeout_s(timeout)
 
     def _requests(self, about: str, timeout: object = None) -> Requests:
         """Like ``_open``, for a coroutine that serves both the blocking and the asyncio API."""

@@ -16,8 +16,9 @@ from tenure.core.api.lease_set import AsyncLeaseSet, LeaseSet
 from tenure.core.api.members import AsyncGroupMembers, GroupMembers
 from tenure.core.api.records import AsyncRecords, Records
 from tenure.core.api.watch import AsyncWatch, LeaseFeed, Watch
-from tenure.core.backend import CLOSE_LIMIT_S, Backend
+from tenure.core.backend import Backend, group_of
 from tenure.core.promises import Promises
+from tenure.core.shutdown import CLOSE_LIMIT_S
 from tenure.core.values import ClusterStatus, LeaderGroupState, LeaderState, LeaseInfo, LeasePeriod
 
 Self = TypeVar("Self", bound="BaseCoordinator")
@@ -141,7 +142,7 @@ class BaseCoordinator(CandidateApi):
             arguments.names(names), lease_time, wait_time, max_leaders, min_lease_time, auto_extend,
             metadata, node_id, backend.node_id, free_early,
         )  # fmt: skip
-        request = backend.acquire_all(spec, timeout_s)
+        request = backend.acquire(spec, timeout_s)
         try:
             leases = backend.run(request)
             return None if leases is None else LeaseSet(Lease(backend, lease) for lease in leases)
@@ -218,7 +219,7 @@ class BaseCoordinator(CandidateApi):
     def status(self, *, timeout: arguments.Seconds | None = None) -> ClusterStatus:
         """Return the connected node's view of the Raft group, even if it has no leader. Errors are as in ``state``."""
         backend, timeout_s = self._open("status", timeout)
-        return self._run(backend.status(timeout_s))
+        return self._run(group_of(backend, "status").status(timeout_s))
 
     def watch(
         self,
@@ -303,7 +304,7 @@ class BaseCoordinator(CandidateApi):
             Indeterminate: the request timed out, and the other member may have taken over.
         """
         backend, timeout_s = self._open("transfer_leadership", timeout)
-        return self._run(backend.transfer_leadership(to, timeout_s))
+        return self._run(group_of(backend, "transfer_leadership").transfer_leadership(to, timeout_s))
 
     def close(self, *, limit: arguments.Seconds | None = None) -> None:
         """Close the coordinator, without releasing leases whose work is still running. Closing twice is harmless.
@@ -327,8 +328,8 @@ class BaseCoordinator(CandidateApi):
         """
         limit_s = None if limit is None else arguments.limit_s(limit, "limit")
         if backend := self._backends.close():
-            backend.check_blocking()
-            backend.close(limit_s)
+            backend.loop.check_blocking()
+            backend.shutdown.close(limit_s)
 
     def __enter__(self: Self) -> Self:
         self._backends.check_open("with")
@@ -343,7 +344,7 @@ class BaseCoordinator(CandidateApi):
 
     def _close_soon(self, limit_s: float) -> None:
         if backend := self._backends.close():
-            backend.close_soon(limit_s)
+            backend.shutdown.close_soon(limit_s)
 
     def __repr__(self) -> str:
         return f"<Coordinator {self.node_id} {'closed' if self.closed else 'open'}>"
@@ -437,7 +438,7 @@ class AsyncBaseCoordinator(AsyncCandidateApi):
             arguments.names(names), lease_time, wait_time, max_leaders, min_lease_time, auto_extend,
             metadata, node_id, backend.node_id, free_early,
         )  # fmt: skip
-        request = backend.acquire_all(spec, timeout_s)
+        request = backend.acquire(spec, timeout_s)
         try:
             leases = await backend.run_async(request)
             return None if leases is None else AsyncLeaseSet(AsyncLease(backend, lease) for lease in leases)
@@ -474,7 +475,7 @@ class AsyncBaseCoordinator(AsyncCandidateApi):
         """See ``Coordinator.close``."""
         limit_s = None if limit is None else arguments.limit_s(limit, "limit")
         if backend := self._backends.close():
-            await backend.close_async(limit_s)
+            await backend.shutdown.close_async(limit_s)
 
     def _stop_new_runs(self) -> None:
         self._blocking._stop_new_runs()

@@ -8,7 +8,7 @@ import functools
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import TypeVar
+from typing import Final, TypeVar
 
 from tenure.core import arguments
 from tenure.core.backend import Backend
@@ -19,9 +19,13 @@ from tenure.runtime.call_loop import Call
 from tenure.runtime.errors import CoordinationError, LossReason, UsageError, lost_error
 from tenure.runtime.forks import this_process
 from tenure.runtime.io_thread import on_io_thread
-from tenure.runtime.waiters import TaskWaiter, ThreadWaiter
+from tenure.runtime.waiters import TaskWaiter, ThreadWaiter, Waiter
 
 logger = logs.Logger(__name__)
+
+# ``release`` waits for the backend's confirmation if ``lease.reason`` is one of these, because the lease may still
+# exist there. The empty string means that the lease is still held.
+_RELEASABLE_REASONS: Final = frozenset(("", LossReason.REVOKED, LossReason.CLOSING))
 
 B = TypeVar("B", bound="Block")
 A = TypeVar("A", bound="AsyncBlock")
@@ -46,6 +50,35 @@ def outcome_of(error: BaseException | None) -> Outcome:
     if error is None:
         return Outcome.COMPLETED
     return Outcome.FAILED if isinstance(error, Exception) else Outcome.CANCELLED
+
+
+def begin_release(backend: Backend, lease: LeaseState, outcome: Outcome, waiter: Waiter | None) -> str | None:
+    """Start releasing a lease.
+
+    Returns None if there is nothing to wait for. Otherwise returns the reason why the lease had already ended, or
+    an empty string if it was still held.
+    """
+    outcome = Outcome(outcome)
+    until = lease.deadline()
+    if not lease.free_early and (lease.interrupted or outcome in (Outcome.CANCELLED, Outcome.LOST)):
+        # The work was interrupted, and part of it may still be running elsewhere. Stop renewing the lease and let
+        # it expire.
+        lease.mark_released()
+        backend.held.remove(lease)
+        return None
+    try:
+        reason = lease.mark_released()
+        if reason is None or backend.loop.stopped:
+            return None
+        should_wait = reason in _RELEASABLE_REASONS
+        backend.loop.start(backend.release(lease, until, outcome), waiter if should_wait else None)
+        return reason if should_wait else None
+    except BaseException:
+        # Ctrl-C may arrive after the lease was marked as released but before the call started. Releasing twice is
+        # harmless.
+        if lease.released_by_holder:
+            backend.loop.start(backend.release(lease, until, outcome), None)
+        raise
 
 
 def _warn_handle_dropped(state: LeaseState, _: object) -> None:
@@ -168,8 +201,8 @@ class LeaseBase:
         Raises:
             UsageError: called in a forked child.
         """
-        self._backend.check_process()
-        self._backend.begin_release(self._state, outcome, None)
+        self._backend.loop.check_process()
+        begin_release(self._backend, self._state, outcome, None)
 
 
 def release_all_soon(leases: Sequence[LeaseBase], outcome: Outcome = Outcome.COMPLETED) -> None:
@@ -319,16 +352,16 @@ class Lease(LeaseBase, Block):
         """
         try:
             backend = self._backend
-            backend.check_blocking()
+            backend.loop.check_blocking()
             waiter = ThreadWaiter(backend.loop.wake_soon)
-            reason = backend.begin_release(self._state, outcome, waiter)
+            reason = begin_release(backend, self._state, outcome, waiter)
         except UsageError:
             raise
         except BaseException:
             # A signal handler raised an exception, such as KeyboardInterrupt.
             release_all_soon(self._leases, outcome)
             raise
-        return reason is not None and bool(waiter.wait(backend.alive)) and reason != LossReason.REVOKED
+        return reason is not None and bool(waiter.wait(backend.shutdown.alive)) and reason != LossReason.REVOKED
 
 
 class AsyncLease(LeaseBase, AsyncBlock):
@@ -367,9 +400,9 @@ class AsyncLease(LeaseBase, AsyncBlock):
 
     def _begin_release(self, outcome: Outcome = Outcome.COMPLETED) -> asyncio.Future[bool]:
         """Start releasing the lease, and return a future for whether it was released. Awaiting it is optional."""
-        self._backend.check_process()
+        self._backend.loop.check_process()
         waiter = self._release_waiter(outcome)
-        if self._backend.begin_release(self._state, outcome, waiter) is None:
+        if begin_release(self._backend, self._state, outcome, waiter) is None:
             waiter.settle(False, None)
         return waiter.future
 

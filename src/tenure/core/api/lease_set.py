@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Iterable, Sequence
 
 from tenure.core import arguments
-from tenure.core.api.lease import AsyncBlock, AsyncLease, Block, Lease, LeaseBase, release_all_soon
+from tenure.core.api.lease import AsyncBlock, AsyncLease, Block, Lease, LeaseBase, begin_release, release_all_soon
 from tenure.core.values import Extended, ExtendOutcome, NotHeld, Outcome, Unknown
 from tenure.runtime.errors import CoordinationError, LossReason, UsageError
 from tenure.runtime.waiters import ThreadWaiter
@@ -42,11 +42,11 @@ class LeaseSet(tuple[Lease, ...], Block):
         with the shortest remaining time.
         """
         backend = self[0]._backend
-        backend.check_blocking()
+        backend.loop.check_blocking()
         waiting = [(lease._extension(lease_time), ThreadWaiter()) for lease in self]
         for request, waiter in waiting:
             backend.loop.start(request, waiter)
-        return combine_outcomes(waiter.wait(backend.alive) for _, waiter in waiting)
+        return combine_outcomes(waiter.wait(backend.shutdown.alive) for _, waiter in waiting)
 
     def release(self, outcome: Outcome = Outcome.COMPLETED) -> bool:
         """Release all leases concurrently, and return True if all of them were held until now.
@@ -56,10 +56,10 @@ class LeaseSet(tuple[Lease, ...], Block):
         waiting: list[tuple[str, ThreadWaiter]] = []
         try:
             backend = self[0]._backend
-            backend.check_blocking()
+            backend.loop.check_blocking()
             for lease in self:
                 waiter = ThreadWaiter()
-                if (reason := backend.begin_release(lease._state, outcome, waiter)) is not None:
+                if (reason := begin_release(backend, lease._state, outcome, waiter)) is not None:
                     waiting.append((reason, waiter))
         except UsageError:
             raise
@@ -71,7 +71,7 @@ class LeaseSet(tuple[Lease, ...], Block):
         failure: CoordinationError | None = None
         for reason, waiter in waiting:
             try:
-                all_held = bool(waiter.wait(backend.alive)) and reason != LossReason.REVOKED and all_held
+                all_held = bool(waiter.wait(backend.shutdown.alive)) and reason != LossReason.REVOKED and all_held
             except CoordinationError as error:
                 failure = error
         if failure is not None:

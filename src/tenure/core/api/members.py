@@ -6,6 +6,7 @@ from typing import Final
 
 from tenure.core import arguments
 from tenure.core.api.base import AsyncApi, BlockingApi, async_method
+from tenure.core.backend import group_of
 from tenure.core.values import MemberInfo
 
 CHANGE_TIMEOUT_S: Final = 60.0
@@ -20,7 +21,7 @@ class GroupMembers(BlockingApi):
         Raises the same errors as ``Coordinator.state``.
         """
         backend, timeout_s = self._open("members", timeout)
-        return self._run(backend.members(timeout_s))
+        return self._run(group_of(backend, "members").members(timeout_s))
 
     def add(self, node_id: str, *, timeout: arguments.Seconds = CHANGE_TIMEOUT_S) -> None:
         """Add a node to a static Raft group, and wait until it is a member.
@@ -41,7 +42,7 @@ class GroupMembers(BlockingApi):
             Indeterminate: the request timed out, and the node may still be added.
         """
         backend, timeout_s = self._open("members", timeout)
-        return self._run(backend.change_members(node_id, True, timeout_s))
+        return self._run(group_of(backend, "members").change_members(node_id, True, timeout_s))
 
     def remove(self, node_id: str, *, timeout: arguments.Seconds = CHANGE_TIMEOUT_S) -> None:
         """Remove a node from the Raft group, whether or not it is running, and wait until it is no longer a member.
@@ -58,7 +59,7 @@ class GroupMembers(BlockingApi):
             Indeterminate: the request timed out, and the node may still be removed.
         """
         backend, timeout_s = self._open("members", timeout)
-        return self._run(backend.change_members(node_id, False, timeout_s))
+        return self._run(group_of(backend, "members").change_members(node_id, False, timeout_s))
 
     def resize(self, voters: int, *, timeout: arguments.Seconds | None = None) -> None:
         """Set the number of voters to 3, 5 or 7.
@@ -72,7 +73,7 @@ class GroupMembers(BlockingApi):
             Indeterminate: the request timed out, and the number may have changed.
         """
         backend, timeout_s = self._open("members", timeout)
-        return self._run(backend.resize(voters, timeout_s))
+        return self._run(group_of(backend, "members").resize(voters, timeout_s))
 
 
 class AsyncGroupMembers(AsyncApi):

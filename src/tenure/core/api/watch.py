@@ -53,7 +53,7 @@ class WatchCursor(Generic[Item]):
     def _request_page(self, waiter: Waiter) -> None:
         """Request the next page. Raises UsageError if the coordinator is closed."""
         backend = self._backend
-        backend.check_open("watch")
+        backend.loop.check_open("watch")
         call = self._call = self._feed.next_call()
         backend.loop.start(call, waiter)
         if self._closed:
@@ -119,11 +119,11 @@ class ThreadWatch(WatchCursor[Item]):
     def _step(self, until: float | None) -> Item | None:
         """Return a buffered item, or wait for at most one response."""
         backend = self._backend
-        backend.check_process()
+        backend.loop.check_process()
         item = self._feed.take()
         if item is not None:
             return item
-        backend.check_blocking()
+        backend.loop.check_blocking()
         if self._waiter is None:
             waiter = ThreadWaiter()
             self._request_page(waiter)
@@ -134,7 +134,7 @@ class ThreadWatch(WatchCursor[Item]):
             if left <= 0:
                 return None
             waiter.wait_for(left)
-            if not waiter.done and not backend.alive():
+            if not waiter.done and not backend.shutdown.alive():
                 raise closing_error("watch")
         self._waiter = self._call = None
         return self._store_and_take(None if self._closed else waiter.take())
@@ -178,7 +178,7 @@ class TaskWatch(WatchCursor[Item]):
         clock = self._backend.loop.clock
         until = None if timeout is None else clock() + arguments.timeout_s(timeout)
         while not self._closed:
-            self._backend.check_process()
+            self._backend.loop.check_process()
             item = self._feed.take()
             if item is not None:
                 return item

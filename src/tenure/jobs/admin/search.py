@@ -193,7 +193,7 @@ async def why_no_run(storage: JobStorage, job: str, id: str) -> str:
     for colon in reversed(range(1, len(id) - 1)):
         if id[colon] == ":" and await storage.peek(keys.run_key(job, id[:colon])) is not None:
             return await why_no_item(storage, job, id[colon + 1 :], id[:colon])
-    outbox = storage.backend.outbox
+    outbox = storage.outbox
     if outbox is not None and job in await storage.call_outbox(outbox.backlog):
         return "it may still be in the outbox table, where submitted runs wait until a worker picks them up"
     about = await storage.read(Registration, job)

@@ -398,7 +398,7 @@ async def _read_workers(storage: JobStorage) -> tuple[list[WorkerRecord], dict[s
 
 
 async def _outbox_backlog(storage: JobStorage, name: str | None) -> dict[str, tuple[int, float]]:
-    outbox = storage.backend.outbox
+    outbox = storage.outbox
     backlog = {} if outbox is None else await storage.call_outbox(outbox.backlog)
     return {job: rows for job, rows in backlog.items() if name in (None, job)}
 

@@ -111,7 +111,7 @@ class _ViewBase(LeaseBase):
         return None if self._state.over() else granted
 
     def _release_soon(self, outcome: Outcome = Outcome.COMPLETED) -> None:
-        self._backend.check_process()
+        self._backend.loop.check_process()
         if not self._state.over():
             self._viewed.withdraw(LossReason.RELEASED)
             self._state.finish(LossReason.RELEASED)

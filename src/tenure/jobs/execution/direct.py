@@ -17,7 +17,7 @@ from tenure.jobs.attempt.supervisor import WAIT_MAX_S, Crashed, wait_for
 from tenure.jobs.definition import Definition
 from tenure.runtime import logs
 from tenure.runtime.env import boot_clock
-from tenure.runtime.errors import closed_error
+from tenure.runtime.errors import CoordinationError, closed_error
 from tenure.runtime.waiters import while_blocked
 
 T = TypeVar("T")
@@ -27,7 +27,7 @@ Work = Callable[[Runner], Coroutine[Any, Any, T]]
 LOGS_WAIT_S: Final = 2.0
 
 
-class _IoTask(Generic[T]):
+class IoTask(Generic[T]):
     """Runs a coroutine on the I/O thread, and calls ``notify`` there when it has ended."""
 
     def __init__(
@@ -65,14 +65,14 @@ class _IoTask(Generic[T]):
 
     @property
     def pending(self) -> bool:
-        return not self._ended and self._backend.alive()
+        return not self._ended and self._backend.shutdown.alive()
 
     def cancel(self) -> None:
         self._backend.loop.post(lambda: self._task and self._task.cancel())
 
-    def result(self, about: str) -> T:
+    def result(self, if_closed: CoordinationError) -> T:
         if self._task is None or not self._task.done() or self._task.cancelled():
-            raise closed_error(about)
+            raise if_closed
         if isinstance(error := self._task.exception(), Crashed):
             raise error.error
         return self._task.result()
@@ -86,11 +86,11 @@ async def call(job: Definition, work: Work[T]) -> T:
 def _call_blocking(job: Definition, work: Work[T]) -> T:
     backend = job.io.backend
     caller = CallingThread()
-    backend.check_blocking()
+    backend.loop.check_blocking()
     inline = (job.timeout is None and job.item_concurrency == 1) or job.is_thread_bound()
     runner = caller if inline else Threads(f"tenure {job.name}", caller.context)
     with job.around_loop() if inline and job.each is not None else contextlib.nullcontext():
-        task = _IoTask(backend, lambda: work(runner), caller.wake)
+        task = IoTask(backend, lambda: work(runner), caller.wake)
         try:
             while task.pending:
                 caller.serve(WAIT_MAX_S)
@@ -103,7 +103,7 @@ def _call_blocking(job: Definition, work: Work[T]) -> T:
             raise
         finally:
             runner.close()
-    return task.result(f"job {job.name!r}")
+    return task.result(closed_error(f"job {job.name!r}"))
 
 
 async def _call_async(job: Definition, work: Work[T]) -> T:
@@ -115,7 +115,7 @@ async def _call_async(job: Definition, work: Work[T]) -> T:
         with contextlib.suppress(RuntimeError):
             loop.call_soon_threadsafe(ended.set)
 
-    task = _IoTask(job.io.backend, lambda: work(runner), notify)
+    task = IoTask(job.io.backend, lambda: work(runner), notify)
     try:
         while task.pending:
             await wait_for(ended, WAIT_MAX_S)
@@ -125,4 +125,4 @@ async def _call_async(job: Definition, work: Work[T]) -> T:
         while task.pending and not isinstance(error, GeneratorExit):
             await wait_for(ended, WAIT_MAX_S)
         raise
-    return task.result(f"job {job.name!r}")
+    return task.result(closed_error(f"job {job.name!r}"))

@@ -17,7 +17,7 @@ from typing import Any, Final, TypeVar
 from tenure.core import arguments
 from tenure.core.api.coordinator import AnyCoordinator, BaseCoordinator
 from tenure.core.api.lease import AsyncLease
-from tenure.core.backend import Backend, Page, Write
+from tenure.core.backend import Backend, Outbox, Page, Write
 from tenure.core.index import TAKE_MAX, WANTS_MAX, Indexed, Position, QueueSize, Taken, Want
 from tenure.core.requests import all_pages
 from tenure.core.values import LeaseInfo, Record
@@ -59,6 +59,10 @@ class BackendAccess:
     @property
     def backend(self) -> Backend:
         return self.coordinator._backend
+
+    @property
+    def outbox(self) -> Outbox | None:
+        return None if (access := self.backend.outbox) is None else access.table
 
     # Clocks and random numbers come from the backend, so that tests and simulations can control them.
 
@@ -153,7 +157,7 @@ class BackendAccess:
         spec = arguments.acquire_spec(
             arguments.names(names), lease_time, wait_time, 1, 0.0, True, None, None, backend.node_id
         )
-        call = backend.acquire(spec, timeout_s) if len(names) == 1 else backend.acquire_all(spec, timeout_s)
+        call = backend.acquire(spec, timeout_s)
         leases: list[AnyLease] = []
         backend.loop.start(call, task := TaskWaiter())
         try:
@@ -186,8 +190,11 @@ class BackendAccess:
         return backend.run(call) if self.blocks else await backend.run_async(call)
 
     async def call_outbox(self, call: Callable[[float], T]) -> T:
-        """See ``Backend.call_outbox``."""
-        return await self._call(lambda backend, timeout_s: backend.call_outbox(call, timeout_s))
+        """See ``OutboxAccess.call``."""
+        outbox = self.backend.outbox
+        assert outbox is not None
+        result: T = await self._call(lambda _, timeout_s: outbox.call(call, timeout_s))
+        return result
 
     async def _all_pages(
         self, make: Callable[[Backend, Any, float], Call[Page[T]]], limit: float = math.inf

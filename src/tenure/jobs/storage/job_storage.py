@@ -12,7 +12,7 @@ from weakref import WeakKeyDictionary
 
 import tenure.jobs.storage.keys as keys
 import tenure.jobs.storage.queues as queues
-from tenure.core.backend import Backend, Loss, Write
+from tenure.core.backend import Backend, Loss, Write, group_of
 from tenure.core.index import TAKE_MAX, Position
 from tenure.core.values import LeaseInfo, LeasePeriod
 from tenure.jobs.model import incidents, states
@@ -226,7 +226,7 @@ class JobStorage(BackendAccess):
         await self._try_save(keys.example_key(run), replace(run, revision=0), position=position)
 
     async def capacity_used(self) -> float:
-        return await self._call(lambda backend, timeout_s: backend.records_used(timeout_s))
+        return await self._call(lambda backend, timeout_s: group_of(backend, "capacity").records_used(timeout_s))
 
     # Decisions about in-doubt steps, and records of steps that may have run twice.
 

@@ -51,7 +51,7 @@ async def submit_with(storage: JobStorage, runs: Sequence[StoredRun], connection
             "submit(connection=) needs tenure's store to be the PostgreSQL database of that connection, but "
             + (
                 f"the store is {store}"
-                if storage.backend.outbox is None
+                if storage.outbox is None
                 else "the connection uses another database or search_path"
             ),
             "connect tenure to that database, or submit after the commit",
@@ -76,7 +76,7 @@ async def reaches_store(storage: JobStorage, database: Database) -> bool:
 
     The query is written so that it cannot raise an SQL error, which would abort the application's transaction.
     """
-    outbox = storage.backend.outbox
+    outbox = storage.outbox
     shared = storage.shared
     if outbox is None or database.dialect != "postgresql":
         return False
@@ -89,7 +89,7 @@ async def reaches_store(storage: JobStorage, database: Database) -> bool:
 
 
 async def _insert(storage: JobStorage, runs: Sequence[StoredRun], database: Database) -> bool:
-    outbox = storage.backend.outbox
+    outbox = storage.outbox
     if outbox is None or not await reaches_store(storage, database):
         return False
     job = runs[0].job
@@ -220,7 +220,7 @@ class OutboxMover:
 
         Each pass starts from the lowest id, because rows can commit out of order.
         """
-        outbox = self._storage.backend.outbox
+        outbox = self._storage.outbox
         after = 0
         while outbox is not None:
             if stops_at(rows := await self._storage.call_outbox(partial(outbox.rows, after, PAGE))):

@@ -82,9 +82,7 @@ class JobDispatcher:
         self._ring = Ring(services, lease_time, self._rescuer.died, self._record_lost)
         self._taker = Taker(services, self.is_responsible, self._mover.request)
         self._cleaner = Cleaner(services, self._served)
-        self._unsubscribe = [self.backend.on_wake(self._woken)]
-        if self.backend.carries_messages:
-            self._unsubscribe.append(self.backend.subscribe(self._on_message))
+        self._unsubscribe = self.backend.subscribe(self._woken, self._on_message)
         self.backend.loop.open_calls[self] = None
 
     def _name(self) -> str:
@@ -121,8 +119,7 @@ class JobDispatcher:
         running = _dispatchers.get(self.backend, {})
         if running.get(self._lease_time) is self:
             del running[self._lease_time]
-            for unsubscribe in self._unsubscribe:
-                unsubscribe()
+            self._unsubscribe()
         for served in self._served:
             served.stop_timer()
 
@@ -247,7 +244,7 @@ class JobDispatcher:
         if not self._served:
             return math.inf
         membership = self._membership
-        notified = self.backend.receives_remote_messages() or not self.backend.carries_messages
+        notified = self.backend.is_woken_remotely() or not self.backend.carries_messages
         worker = self.worker or await membership.join()
         poll_s = self._poll_s(notified=notified)
         membership.check_clocks()

@@ -182,7 +182,7 @@ class Taker:
 
     def woken(self, name: str) -> None:
         """Ask for the runs of a waiting list, or of all if ``name`` is empty."""
-        if name in ("", OUTBOX_LIST) and self._storage.backend.outbox is not None:
+        if name in ("", OUTBOX_LIST) and self._storage.outbox is not None:
             self._joins_outbox = True
             if name:
                 self._outbox()
