@@ -196,7 +196,7 @@ def test_interrupted_release_still_releases(coordinator: tenure.Coordinator) -> 
             leases = coordinator.acquire_all(names, auto_extend=True)
             assert leases is not None
             release = leases.release if len(names) > 1 else leases[0].release
-            where = interrupted_at(at, release, (CORE,), anywhere=False, error=TimeLimitError)
+            where = interrupted_at(at, release, CORE, anywhere=False, error=TimeLimitError)
             assert not left_held(coordinator), where
             if not where:
                 break

@@ -33,7 +33,7 @@ from tests.support import eventually
 from tests.support.nodes import NodeGroup
 
 TENURE = str(Path(tenure.__file__).parent)
-CORE = f"{TENURE}/core"
+CORE = (f"{TENURE}/core", f"{TENURE}/runtime")
 
 # Python checks for signals on function entry, after a call and at the end of a loop iteration. These sets list the
 # relevant opcodes of all supported Python versions.
@@ -251,7 +251,9 @@ def test_exception_from_signal_handler_propagates(
 def test_task_interrupted_right_after_grant_leaves_no_lease(operation: str) -> None:
     with tenure.local() as coordinator:
         what: object = ["job", "other"] if operation == "acquire_all" else "job"
-        assert interrupted_at(1, lambda: asyncio.run(getattr(coordinator.aio, operation)(what)), (f"{CORE}/lease.py",))
+        assert interrupted_at(
+            1, lambda: asyncio.run(getattr(coordinator.aio, operation)(what)), (f"{TENURE}/core/api/lease.py",)
+        )
         eventually(functools.partial(is_free, coordinator), what="the lock is free")
 
 
@@ -272,7 +274,7 @@ def test_results_are_delivered_after_event_loop_is_interrupted(
             for waiter in waiters:
                 io_thread.submit(waiter.finish, 1).result()
             arrived = functools.partial(loop.run_until_complete, loop.create_task(asyncio.sleep(0)))
-            where = interrupted_at(at, arrived, (CORE,), anywhere=False)
+            where = interrupted_at(at, arrived, CORE, anywhere=False)
             arrived()
             assert all(waiter.future.done() for waiter in waiters), where
         if not where:
