@@ -75,7 +75,7 @@ if TYPE_CHECKING:
         current_lease,
         leader_only,
     )
-    from tenure.electors.leadership.leader_service import leader
+    from tenure.electors.leadership.leader import leader
     from tenure.jobs import Cancel, NonRetryableError, NotDone, job, scheduled
     from tenure.recipes.lock import Lock
     from tenure.runtime.errors import (
@@ -101,7 +101,7 @@ else:
             "core.api.lease": "Lease",
             "electors": "LeaderElector LeaderGroupElector LeaderLatch ElectionOptions "
             "leader_only current_lease assert_leader",
-            "electors.leadership.leader_service": "leader",
+            "electors.leadership.leader": "leader",
             "electors.results": "Elected Skipped ActionFailed LeaseLost",
             "jobs": "Cancel job NonRetryableError NotDone scheduled",
             "recipes.lock": "Lock",

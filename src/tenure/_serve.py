@@ -15,8 +15,7 @@ import threading
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
-from tenure.electors.leadership.aio_latch import AsyncLeaderLatch
-from tenure.electors.leadership.latch import LeaderLatch
+from tenure.electors.leadership.latch import AsyncLeaderLatch, LeaderLatch
 from tenure.runtime.errors import UsageError
 from tenure.runtime.forks import this_process
 

@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from tenure.electors import AsyncLeaderLatch as LeaderLatch
     from tenure.electors.context import assert_leader_async as assert_leader
     from tenure.electors.context import extend_lease_async as extend_lease
-    from tenure.electors.leadership.leader_service import leader_async as leader
+    from tenure.electors.leadership.leader import leader_async as leader
     from tenure.jobs.decorators import job_async as job
     from tenure.jobs.decorators import scheduled_async as scheduled
     from tenure.recipes import AsyncLimit as Limit
@@ -69,7 +69,7 @@ else:
             "electors": "LeaderElector=AsyncLeaderElector LeaderGroupElector=AsyncLeaderGroupElector "
             "LeaderLatch=AsyncLeaderLatch",
             "electors.context": "assert_leader=assert_leader_async extend_lease=extend_lease_async",
-            "electors.leadership.leader_service": "leader=leader_async",
+            "electors.leadership.leader": "leader=leader_async",
             "jobs.decorators": "job=job_async scheduled=scheduled_async",
             "recipes": "Limit=AsyncLimit MigrationGate=AsyncMigrationGate Supervisor=AsyncSupervisor",
             "recipes.lock": "Lock=AsyncLock",

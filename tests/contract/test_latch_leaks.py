@@ -91,10 +91,10 @@ def closed_at_grant(factory: LatchFactory, names: list[str]) -> None:
         holder = factory.coordinator.acquire(name)
         granting = GrantHook(factory.coordinator)
         ((latch, log),) = factory.started([name], granting)
-        inner = latch.latch if factory.loop is not None else latch.latch._inner
-        granting.close = inner._begin_close
+        inner = latch.latch._service
+        granting.close = inner.stop
         holder.release()
-        eventually(functools.partial(getattr, inner, "_over"), TIMEOUT_S, "the latch is closed")
+        eventually(inner.task.done, TIMEOUT_S, "the latch is closed")
         latch.do("close")
         assert log.calls == []
 

@@ -79,9 +79,9 @@ def election(tenure_fake: FakeCoordinator) -> Iterator[Election]:
 
 
 def step_down(latch: tenure.LeaderLatch, aside_s: float) -> None:
-    assert latch._inner is not None
+    assert latch._service is not None
     assert latch.lease is not None
-    background().call(functools.partial(latch._inner._step_down, latch.lease.token, aside_s))
+    background().call(functools.partial(latch._service.step_down, latch.lease.token, aside_s))
 
 
 def test_best_waiting_latch_takes_over_but_does_not_preempt_by_default(election: Election) -> None:

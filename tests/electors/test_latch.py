@@ -19,7 +19,7 @@ import tenure
 from tenure import ElectionOptions, LeaderLatch, UsageError
 from tenure._connect_raft import raft_of
 from tenure.electors import AsyncLeaderLatch
-from tenure.electors.leadership import aio_latch
+from tenure.electors.leadership import loop
 from tenure.electors.runs.background import background
 from tenure.testing import FakeCoordinator
 from tests.electors.support_tasks import spin_loop, waiting
@@ -304,7 +304,7 @@ def test_latch_can_be_started_after_failed_start(raised: BaseException, error: t
     with tenure.local() as coordinator, LeaderLatch(coordinator, ElectionOptions(node_id=node_id)) as latch:
         with pytest.raises(error):
             latch.start("job")
-        assert latch not in background().closers
+        assert not latch.started
         with pytest.raises(UsageError, match="not started"):
             latch.wait(0)
         latch.start("job")
@@ -312,7 +312,7 @@ def test_latch_can_be_started_after_failed_start(raised: BaseException, error: t
 
 
 def test_latch_survives_temporary_node_id_error(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(aio_latch, "PAUSE_S", 0.01)
+    monkeypatch.setattr(loop, "PAUSE_S", 0.01)
     node_ids: list[str | None] = ["me", "me", None, "me again"]
 
     def node_id() -> str:
@@ -387,7 +387,7 @@ def test_interrupted_start_leaves_no_lease_or_waiter() -> None:
         with tenure.local() as coordinator, LeaderLatch(coordinator, ElectionOptions(node_id=node_id)) as latch:
             with pytest.raises(KeyboardInterrupt):
                 latch.start("job")
-            assert latch not in background().closers
+            assert not latch.started
             eventually(lambda: is_free(coordinator), WITHIN_S, "there is no holder or waiter")
             latch.start("job")
             assert latch.wait(WITHIN_S)

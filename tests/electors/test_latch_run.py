@@ -257,7 +257,7 @@ def test_lease_is_released_if_work_thread_cannot_start(monkeypatch: pytest.Monke
 def test_close_warns_while_it_waits_for_the_work(
     tenure_local: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("tenure.electors.leadership.latch.SLOW_STOP_S", 0.0)
+    monkeypatch.setattr("tenure.electors.leadership.loop.SLOW_STOP_S", 0.0)
     latch = tenure.LeaderLatch(tenure_local)
 
     def work() -> None:

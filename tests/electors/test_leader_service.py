@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure.electors.leadership import leader as leaders
+from tenure.electors.leadership import loop as leaders
 from tenure.electors.runs.background import background
 from tenure.testing import eventually
 

@@ -13,8 +13,7 @@ import pytest
 
 import tenure
 from tenure.core.limits import ELECTION_RECORDS
-from tenure.electors.leadership import leader as leaders
-from tenure.electors.leadership.campaign import Preference
+from tenure.electors.leadership import loop as leaders
 from tenure.electors.reports import presence
 from tenure.electors.reports import records as reports
 from tenure.electors.reports.status import forget_election, request_step_down
@@ -108,13 +107,12 @@ def test_a_leader_decorator_stays_a_participant_between_its_failures(
             await sleep(seconds)
 
         monkeypatch.setattr(asyncio, "sleep", lambda seconds: pause(seconds) if seconds else sleep(0))
-        leader = leaders.Leader("consumer", work, tenure.ElectionOptions(), Preference())
-        leading = asyncio.create_task(leader.lead(fleet.process("web").aio))
+        leader = tenure.aio.leader(fleet.process("web"), "consumer")(work)
+        await leader.start()
         await pausing.wait()
         assert await asyncio.to_thread(fleet.seen_during, 60) == ["election/consumer:failing"]
         assert await asyncio.to_thread(fleet.participants, "consumer") == ["web"]
-        leading.cancel()
-        await asyncio.wait({leading})
+        await leader.close()
         assert await asyncio.to_thread(fleet.seen_during, 5) == []
 
     asyncio.run(main())
@@ -135,6 +133,47 @@ def test_a_supervisor_is_reported_while_one_of_its_keys_keeps_failing(fleet: Fle
         fixed.set()
         fleet.until(lambda: not fleet.problems())
     fleet.until(lambda: elections(fleet.observer)["tenants"].state == "stopped")
+
+
+@pytest.mark.shows("M15")
+@pytest.mark.parametrize(
+    ("cause", "message"),
+    [
+        ("listing raises", "Listing the keys fails with KeyError: 'url'"),
+        ("listing hangs", "does not return"),
+        ("invalid key", "The key 'two words' gets no lease: UsageError"),
+        ("no turn", "Raise concurrency"),
+        ("held elsewhere", "The key 'b' is not handed over"),
+    ],
+)
+def test_every_reason_for_an_unserved_key_is_reported_until_it_ends(fleet: Fleet, cause: str, message: str) -> None:
+    fixed = threading.Event()
+    served = set()
+    other = fleet.observer.acquire("tenants/b" if cause == "held elsewhere" else "other", auto_extend=True)
+    assert other is not None
+
+    def keys() -> list[str]:
+        if cause == "listing hangs":
+            fixed.wait()
+        if cause == "listing raises" and not fixed.is_set():
+            fail()
+        return ["a", "two words" if cause == "invalid key" and not fixed.is_set() else "b"]
+
+    def work(key: str) -> None:
+        if cause == "no turn":
+            fixed.wait()
+        served.add(key)
+
+    process = fleet.process("web")
+    with tenure.recipes.Supervisor(process, keys, work, name="tenants", spread=True, concurrency=1, refresh=0.01):
+        try:
+            assert fleet.seen_during(14) == []
+            fleet.until(lambda: any(message in each.message for each in fleet.observer.problems()), step_s=2)
+            assert fleet.problems() == ["election/tenants:unserved"]
+        finally:
+            fixed.set()
+            other.release()
+        fleet.until(lambda: served == {"a", "b"} and not fleet.problems())
 
 
 @pytest.mark.parametrize("remedy", ["start", "forget"])
@@ -216,7 +255,7 @@ def test_rollouts_in_quick_succession_that_kill_the_old_processes_are_no_problem
 
 
 def test_work_that_ignores_a_step_down_is_reported(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tenure.electors.leadership.aio_latch.STUCK_S", 0.0)
+    monkeypatch.setattr("tenure.electors.leadership.loop.STUCK_S", 0.0)
     may_return = threading.Event()
     try:
         fleet.latch("stuck", on_elected=lambda _: may_return.wait())
@@ -296,3 +335,11 @@ def test_a_function_that_exits_with_an_error_status_has_failed(fleet: Fleet) -> 
         fleet.close(process)
         fleet.advance(1)
     assert [each.message[-23:] for each in fleet.observer.problems()] == ["SystemExit: no settings"]
+
+
+@pytest.mark.quick
+def test_a_failure_that_is_in_a_report_and_in_the_past_counts_once() -> None:
+    past = reports.Failures("b", "KeyError", 20, 1, (17, 18, 19, 20))
+    leftover = reports.Failures("a", "KeyError", 1, 19, (19,))
+    entries = [reports.ElectionEntry("consumer", "latch", at=20, failures=each) for each in (leftover, past)]
+    assert reports.merged(entries).failures == past

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure.electors.leadership import leader as leaders
+from tenure.electors.leadership import loop as leaders
 from tenure.strategic import RankedStrategy
 from tenure.testing import JobDriver, eventually
 from tests.support.nodes import NodeGroup, free_ports

@@ -15,8 +15,9 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure.recipes import Limit, Supervisor, supervisor
+from tenure.recipes import Limit, Supervisor
 from tenure.recipes.supervisor import share_of
+from tenure.runtime.thread_pool import ThreadPool
 from tenure.testing import FakeCoordinator
 from tests.support import eventually
 
@@ -98,14 +99,7 @@ def test_failing_key_is_retried_without_affecting_others(
     assert "supervisor.work_failed name=supervisor/broken" in caplog.text
 
 
-def test_work_is_not_called_again_during_shutdown(
-    coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Shutdown interrupts the pause between calls slightly before the latch closes."""
-    begin_close = tenure.LeaderLatch._begin_close
-    monkeypatch.setattr(
-        tenure.LeaderLatch, "_begin_close", lambda latch: threading.Timer(0.05, begin_close, (latch,)).start()
-    )
+def test_work_is_not_called_again_during_shutdown(coordinator: tenure.Coordinator) -> None:
     calls: list[str] = []
     with Supervisor(coordinator, lambda: ["job"], calls.append, refresh=0.02, pause=60.0):
         eventually(lambda: calls, 20.0, "the work function is called")
@@ -233,15 +227,15 @@ def test_blocking_limit_rejects_coroutine_function(coordinator: tenure.Coordinat
 def test_supervisor_survives_thread_start_failure(
     coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    start, failures = supervisor._Thread.start, ["acme"]
+    start, failures = ThreadPool.submit, ["tenure-worker", "tenure-supervisor"]
 
-    def start_later(thread: supervisor._Thread) -> None:
-        if failures:
-            failures.pop()
+    def start_later(pool: ThreadPool, job: Any) -> None:
+        if pool._name in failures:
+            failures.remove(pool._name)
             raise RuntimeError("can't start new thread")
-        start(thread)
+        start(pool, job)
 
-    monkeypatch.setattr(supervisor._Thread, "start", start_later)
+    monkeypatch.setattr(ThreadPool, "submit", start_later)
     served = threading.Event()
     with Supervisor(coordinator, lambda: ["acme"], lambda key: served.set(), **QUICK):
         assert served.wait(10)
@@ -365,7 +359,15 @@ def test_keys_are_taken_over_while_the_list_cannot_be_read(coordinator: tenure.C
 
 
 @pytest.mark.parametrize(
-    "wrong", [{"refresh": 0}, {"refresh": "1"}, {"pause": -1}, {"name": "my tenants"}, {"keys": "acme, globex"}]
+    "wrong",
+    [
+        {"refresh": 0},
+        {"refresh": "1"},
+        {"pause": -1},
+        {"concurrency": 0},
+        {"name": "my tenants"},
+        {"keys": "acme, globex"},
+    ],
 )
 def test_constructor_rejects_invalid_argument(coordinator: tenure.Coordinator, wrong: dict[str, Any]) -> None:
     given: dict[str, Any] = {"keys": list, "work": print, **wrong}
@@ -396,9 +398,7 @@ def test_supervisor_stops_when_coordinator_closes() -> None:
         loops.start()
         assert served.wait(10)
     try:
-        eventually(
-            lambda: not any("orphan" in thread.name for thread in threading.enumerate()), 10.0, "the threads exit"
-        )
+        eventually(lambda: loops.closed, 10.0, "the supervisor ends")
     finally:
         loops.close()
 
@@ -450,9 +450,48 @@ def test_async_limit_rejects_plain_function(coordinator: tenure.Coordinator) -> 
 def test_failing_refresh_backs_off(
     coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    def refuse(thread: threading.Thread) -> None:
-        raise RuntimeError("can't start new thread")
+    def refuse(*_: object) -> None:
+        raise tenure.Unavailable("the backend is down")
 
-    monkeypatch.setattr(supervisor._Thread, "start", refuse)
-    with Supervisor(coordinator, lambda: ["acme"], len, **QUICK):
+    monkeypatch.setattr(coordinator._backend, "read_record", refuse)
+    with Supervisor(coordinator, "tenants", len, **QUICK):
         eventually(lambda: "in_s=0.16 " in caplog.text, 10.0, "the pause has doubled three times")
+
+
+@pytest.mark.shows("M14")
+def test_many_keys_take_turns_on_a_few_threads(coordinator: tenure.Coordinator) -> None:
+    keys = [f"tenant-{number}" for number in range(300)]
+    served: dict[str, str] = {}
+    together = threading.Barrier(3)
+    before = threading.active_count()
+
+    def work(key: str) -> None:
+        together.wait(30)
+        served[key] = tenure.assert_leader().name
+
+    with Supervisor(coordinator, lambda: keys, work, concurrency=3, pause=3600):
+        eventually(lambda: len(served) == len(keys), 30.0, "every key has had its turn")
+        assert threading.active_count() < before + 10
+    assert served == {key: f"supervisor/{key}" for key in keys}
+
+
+def test_async_supervisor_awaits_its_keys_and_calls_no_waiting_key_after_closing(fake: FakeCoordinator) -> None:
+    calls: list[str] = []
+    errors = [asyncio.CancelledError()]
+
+    async def keys() -> list[str]:
+        if errors:
+            raise errors.pop()
+        return ["a", "b", "c"]
+
+    async def work(key: str) -> None:
+        calls.append(key)
+        await asyncio.Event().wait()
+
+    async def main() -> None:
+        async with tenure.aio.Supervisor(fake, keys, work, concurrency=2, **QUICK):
+            await asyncio.to_thread(eventually, lambda: len(calls) >= 2 and len(list(fake.leases())) == 3, 30.0)
+
+    asyncio.run(main())
+    assert len(calls) == 2
+    eventually(lambda: not list(fake.leases()), 30.0)

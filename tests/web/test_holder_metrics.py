@@ -10,8 +10,7 @@ import pytest
 
 import tenure
 from tenure.core.holder_metrics import RECENT_MAX, RECENT_S, Holder, holder_lines
-from tenure.electors.leadership import leader as leaders
-from tenure.electors.leadership.campaign import Preference
+from tenure.electors.leadership import loop as leaders
 from tests.support import eventually
 from tests.web.support import VIEWER, serving
 
@@ -76,11 +75,10 @@ def test_leader_function_that_keeps_raising_is_shown_as_failing(
         return sum(period.reason == "failed" for period in coordinator.lease_history("poll"))
 
     async def main() -> None:
-        leader = leaders.Leader("poll", work, tenure.ElectionOptions(), Preference())
-        leading = asyncio.create_task(leader.lead(coordinator.aio))
+        leader = tenure.aio.leader(coordinator, "poll")(work)
+        await leader.start()
         await asyncio.to_thread(eventually, lambda: failures() >= 3, 20.0)
-        leading.cancel()
-        await asyncio.wait({leading})
+        await leader.close()
 
     asyncio.run(main())
     with serving(coordinator, metrics_names=["poll"]) as url:

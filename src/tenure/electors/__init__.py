@@ -3,8 +3,7 @@
 from tenure.electors import identity
 from tenure.electors.context import assert_leader, current_lease, extend_lease, runs_unled
 from tenure.electors.decorators.decorators import leader_only
-from tenure.electors.leadership.aio_latch import AsyncLeaderLatch
-from tenure.electors.leadership.latch import LeaderLatch
+from tenure.electors.leadership.latch import AsyncLeaderLatch, LeaderLatch
 from tenure.electors.options import ElectionOptions
 from tenure.electors.results import ActionFailed, Elected, LeaseLost, RanWithoutLease, RunResult, Skipped
 from tenure.electors.runs.blocking import LeaderElector, LeaderGroupElector

@@ -51,6 +51,7 @@ def election_problems(elections: Iterable[ElectionStatus], now: float) -> list[P
             found := _failing(each, now)
             or _failed_callback(each, now)
             or _dead(each, now)
+            or _warning(each)
             or _flapping(each, now)
             or _leaderless(each)
         )
@@ -90,6 +91,13 @@ def _dead(election: ElectionStatus, now: float) -> Finding | None:
         f"'tenure elections --forget {election.name}' if it is no longer needed."
     )
     return "dead", election.last_active, message + _last_error(election)
+
+
+def _warning(election: ElectionStatus) -> Finding | None:
+    if election.warning_since is None:
+        return None
+    kind = "unserved" if election.kind == "supervisor" else "flapping"
+    return kind, election.warning_since, election.warning + _last_error(election)
 
 
 def _flapping(election: ElectionStatus, now: float) -> Finding | None:

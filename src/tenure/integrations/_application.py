@@ -22,7 +22,8 @@ from tenure.core.backend import Backend
 from tenure.core.candidates import Strategy
 from tenure.core.limits import RENEWED_LEASE_S
 from tenure.electors.leadership.campaign import Preference
-from tenure.electors.leadership.leader import Leader, leader_work
+from tenure.electors.leadership.leader import leader_work
+from tenure.electors.leadership.loop import Leadership, Role
 from tenure.electors.options import ElectionOptions
 from tenure.integrations._environment import Settings, connect_as_configured, embeds_node, join_as_configured
 from tenure.jobs.decorators import AsyncJob, IsLoop_co, Job, decorator, definition_of, is_async
@@ -76,7 +77,8 @@ class Application(ABC):
         self._node_id = node_id
         self._names: list[str] = []
         self._jobs: list[Job | AsyncJob] = []
-        self._leaders: dict[str, Leader] = {}
+        self._leaders: dict[str, Role] = {}
+        self._leading: dict[str, Leadership] = {}
         self._excluded: frozenset[str] = frozenset()
         self._is_running = False
         self._in_use = PerProcess(threading.Lock)
@@ -195,9 +197,9 @@ class Application(ABC):
 
         def decorate(function: F) -> F:
             work = leader_work(name, function, self._wrapped(function), is_async(function))
-            leader = Leader(name, work, replace(self._options(lease_time), max_leaders=max_leaders), preference)
+            options = replace(self._options(lease_time), max_leaders=max_leaders)
             self._declare(name)
-            self._leaders[name] = leader
+            self._leaders[name] = Role(options, preference, work=work, restarts=True)
             return function
 
         _check_name(name, "leader")
@@ -303,25 +305,26 @@ class Application(ABC):
         On exit, stop starting new runs, cancel the leader functions, and wait for the runs that are in progress.
         """
         jobs: list[Any] = [job for job in self._jobs if definition_of(job).name not in self._excluded]
-        leading: list[asyncio.Task[None]] = []
+        leading = self._leading = {}
         self._is_running = True
         try:
             for job in jobs:
                 job.start()
-            for name, leader in self._leaders.items():
+            for name, role in self._leaders.items():
                 if name not in self._excluded:
-                    leading.append(asyncio.create_task(leader.lead(self.coordinator.aio), name=f"tenure {name}"))
+                    leading[name] = Leadership(self.coordinator.aio, name, role)
+                    leading[name].start()
             yield
         finally:
             self.coordinator._stop_new_runs()
             for job in jobs:
                 job._stop_new_runs()
-            for task in leading:
-                task.cancel()
+            for leadership in leading.values():
+                leadership.stop()
             for job in jobs:
                 await (job.close() if inspect.iscoroutinefunction(job.close) else asyncio.to_thread(job.close))
-            if leading:
-                await asyncio.wait(leading)
+            for leadership in leading.values():
+                await leadership.ended()
             for job in self._jobs:
                 job._renew()
             self._is_running = False

@@ -223,7 +223,7 @@ class _LeaderMixin(BaseScheduler):
             latch, self._latch = self._latch, None
             if latch is not None:
                 self._closing = latch
-                latch._begin_close()
+                latch.close(wait=False)
 
     def _leave_and_wait(self) -> None:
         """Leave the election, and wait until the lease is released unless jobs are still running."""

@@ -154,7 +154,7 @@ class Tenure(Application):
                     f"this application has no leader function named {name!r}",
                     f"declare a function with leader({name!r})",
                 )
-            if (lease := self._leaders[name].lease) is not None:
+            if name in self._leading and (lease := self._leading[name].lease) is not None:
                 return lease
             if redirect and (url := await self._leader_url(name)) is not None:
                 # Use the raw path, so that an escaped slash or question mark stays escaped.
@@ -178,7 +178,7 @@ class Tenure(Application):
         It does not contact the backend, so a backend outage does not cause workers to be restarted.
         """
         self._check_running()
-        return JSONResponse({"leads": [name for name, leader in self._leaders.items() if leader.lease is not None]})
+        return JSONResponse({"leads": [name for name, leader in self._leading.items() if leader.lease is not None]})
 
     async def readyz(self, request: HTTPConnection) -> Response:
         """A readiness endpoint that responds with 200 or 503.

@@ -1,45 +1,49 @@
-"""Runs one worker loop per key, such as a tenant or a partition, with each key served by a single process."""
+"""Runs one worker loop per key, such as a tenant or a partition, with each key served by a single process.
+
+Each key has a ``Leadership`` on an event loop. A blocking function takes a thread only for the duration of a call.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import inspect
 import json
-import threading
-from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Collection, Iterable
-from contextvars import ContextVar
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Set
+from dataclasses import dataclass, replace
+from functools import partial
 from hashlib import blake2b
-from typing import Any, Final, Generic, Protocol, TypeVar
+from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from tenure.core import arguments
-from tenure.core.api.coordinator import AnyCoordinator
-from tenure.core.api.lease import mark_if_interrupted
+from tenure.core.api.coordinator import AnyCoordinator, AsyncBaseCoordinator
+from tenure.core.api.lease import AsyncLease
 from tenure.core.limits import MAX_LEADERS_MAX, RENEWED_LEASE_S
-from tenure.core.values import Record
-from tenure.electors import context
-from tenure.electors.callables import check_async, check_sync
-from tenure.electors.leadership.aio_latch import AsyncLeaderLatch
-from tenure.electors.leadership.latch import LeaderLatch
+from tenure.electors.callables import check_async, check_returned, check_sync
+from tenure.electors.leadership.loop import Leadership, LeadershipState, Role
+from tenure.electors.leadership.service import AsyncService, BlockingService, ServiceOwner, ServiceTask, on_thread
 from tenure.electors.options import ElectionOptions, require_one_leader
-from tenure.electors.reports.presence import UNPUBLISHED, Participation
+from tenure.electors.reports.presence import Participation, error_message
+from tenure.electors.runs.cancellation import until_done
+from tenure.electors.runs.run import OUTAGE
 from tenure.runtime import logs
 from tenure.runtime.errors import UsageError
-from tenure.runtime.forks import exit_forked_child, this_process
-from tenure.runtime.io_thread import threads_stopped
-from tenure.runtime.steps import settled, without_loop
-from tenure.runtime.threads import DaemonThread, call_user_code
+from tenure.runtime.thread_pool import ThreadPool
 
 log = logs.Logger(__name__)
 
+K = TypeVar("K", bound=Callable[[], object])
 W = TypeVar("W", bound=Callable[[str], object])
-Keys = str | Callable[[], Iterable[str]]
 
+THREADS: Final = 100
 # The maximum backoff after a failed refresh.
 RETRY_MAX_S: Final = 8.0
+# A key that cannot be served for this long is a problem. Another process gets ``HANDOVER_S`` to finish its last call.
+UNSERVED_S: Final = 15.0
+HANDOVER_S: Final = 60.0
+# A refresh lets the event loop do other work after it has started this many keys.
+STARTS_PER_TURN: Final = 1000
 _OPTIONS: Final = ElectionOptions(lease_time=RENEWED_LEASE_S)
-# The supervisor whose callback is currently running, so that ``close`` can avoid waiting for itself.
-_calling: ContextVar[Supervisor | None] = ContextVar("tenure.supervisor", default=None)
 
 
 def share_of(this_member: str, processes: Collection[str], keys: Iterable[str]) -> set[str]:
@@ -63,250 +67,285 @@ def share_of(this_member: str, processes: Collection[str], keys: Iterable[str]) 
     return assigned
 
 
-class _Worker(Protocol):
-    """The task or thread that serves one key."""
+@dataclass(frozen=True, slots=True)
+class _Settings:
+    """The checked arguments of a supervisor."""
 
-    def cancel(self) -> object: ...
-    def done(self) -> bool: ...
+    coordinator: AsyncBaseCoordinator
+    name: str
+    spread: bool
+    refresh_s: float
+    pause_s: float
+    concurrency: int | None
+    options: ElectionOptions
 
 
-class _SupervisorBase(ABC, Generic[W]):
-    """The logic that the blocking and asyncio supervisors share. Subclasses start the workers and wait for them.
+class _Delay(NamedTuple):
+    """Why work is not being done, and from when that is a problem, on the coordinator's clock."""
+
+    problem_at: float
+    reason: str
+
+
+class _Supervision(ServiceTask):
+    """Keeps a ``Leadership`` running for each key of this process.
 
     Args:
-        coordinator: a blocking or asyncio coordinator, for example from ``tenure.connect``.
-        keys: a function that returns the current keys, or the key of a record that contains them as a JSON list.
-        work: called repeatedly with a key while this process holds the lease ``<name>/<key>``. If it raises, the
-            exception is logged and it is called again after ``pause``. Other keys are not affected.
-        name: the prefix of the lease names.
-        spread: distribute the keys evenly among the running processes (at most 1,024). Otherwise each key is served by
-            the first process that acquires it.
-        refresh: how often to reload the keys and the list of processes, in seconds.
-        pause: seconds between two calls of ``work`` for the same key.
-        options: the options for each key's latch. ``lease_time`` (10 s by default) determines how soon a crashed
-            process is replaced.
-
-    Raises:
-        UsageError: an argument is invalid.
+        keys: the key of a record, or a function that lists the keys.
+        call: calls the work once.
     """
 
     _participation: Participation
 
     def __init__(
         self,
+        settings: _Settings,
+        keys: str | Callable[[], Coroutine[Any, Any, Set[str]]],
+        call: Callable[[str, AsyncLease], Awaitable[object]],
+    ) -> None:
+        super().__init__(settings.name)
+        self._settings = settings
+        self._coordinator = settings.coordinator
+        self._clock = settings.coordinator.blocking.monotonic
+        self._keys = keys
+        self._call = call
+        self._role = Role(settings.options, published=False)
+        self._turns = asyncio.Semaphore(settings.concurrency) if settings.concurrency else contextlib.nullcontext()
+        self._serving: dict[str, Leadership] = {}
+        # The keys from the last successful listing. Until the first one, this process serves no keys.
+        self._wanted: Set[str] | None = None
+        # With ``spread``, every process holds one slot of a lease, which serves as the member list.
+        self._membership: AsyncLease | None = None
+        self._share: Set[str] = frozenset()
+        self._shared_from: object = None
+        # What is delayed: the listing, keys without their lease, and keys that wait for their turn.
+        self._listing: _Delay | None = None
+        self._blocked: dict[str, _Delay] = {}
+        self._queued: dict[str, _Delay] = {}
+
+    async def _main(self) -> None:
+        refresh_s = pause_s = self._settings.refresh_s
+        self._participation = Participation(self._coordinator, self.name, "supervisor", self._settings.options)
+        reporting = asyncio.create_task(self._report())
+        try:
+            while not self.closing and not self._coordinator.closed:
+                try:
+                    await self._list_keys()
+                    await self._serve(await self._assigned_keys())
+                    pause_s = refresh_s
+                except Exception as error:
+                    # The keys that are being served continue while their leases last.
+                    pause_s = max(refresh_s, min(2 * pause_s, RETRY_MAX_S))
+                    self._log_retry(error, pause_s)
+                    delay = self._delay(self._blocked.get(""), error_message(error, "Assigning the keys fails with "))
+                    self._blocked = {} if isinstance(error, OUTAGE) else {"": delay}
+                await asyncio.sleep(pause_s)
+        finally:
+            self.closing = True
+            reporting.cancel()
+            self._participation.leave()
+            self._hand_over()
+            for leadership in self._serving.values():
+                await leadership.ended()
+
+    def _interrupt(self, task: asyncio.Task[None]) -> None:
+        task.cancel()
+        # The task may be waiting for a blocking key function, which must not delay the handover.
+        self._hand_over()
+
+    def _hand_over(self) -> None:
+        if self._membership is not None:
+            self._membership._release_soon()
+        for leadership in self._serving.values():
+            leadership.stop()
+
+    async def _list_keys(self) -> None:
+        record = await self._coordinator.records.get(self._keys) if isinstance(self._keys, str) else None
+        self._listing = self._listing or self._delay(None, "The function that lists the keys does not return.")
+        try:
+            if isinstance(self._keys, str):
+                self._wanted = _key_set(json.loads(record.value) if record else ())
+            else:
+                self._wanted = await _in_own_task(self._keys())
+            self._listing = None
+        except Exception as error:
+            self._listing = self._delay(self._listing, error_message(error, "Listing the keys fails with "))
+            self._log_retry(error, self._settings.refresh_s)
+
+    async def _assigned_keys(self) -> Set[str]:
+        if not self._settings.spread or self._wanted is None:
+            return self._wanted or frozenset()
+        group = f"{self.name}:processes"
+        if self._membership is None or self._membership.lost.is_set():
+            self._membership = await self._coordinator.acquire(
+                group, lease_time=self._settings.options.lease_time, max_leaders=MAX_LEADERS_MAX, auto_extend=True
+            )
+            if self._membership is None:
+                return frozenset()
+            # No work runs under this lease, so release it as soon as the coordinator starts closing.
+            self._membership.lost.on_set(self._membership._release_soon)
+        members = [str(each.slot) for each in (await self._coordinator.group_state(group)).leaders]
+        if (inputs := (str(self._membership.slot), members, self._wanted)) != self._shared_from:
+            self._share = share_of(*inputs)
+            self._shared_from = inputs
+        return self._share
+
+    async def _serve(self, assigned: Set[str]) -> None:
+        """Stop and start leaderships to match ``assigned``, and note the keys that do not get their lease."""
+        blocked = {}
+
+        def note(key: str, reason: str, patience_s: float = 0.0) -> None:
+            blocked[key] = self._delay(self._blocked.get(key), f"The key {key!r:.60} {reason}", patience_s)
+
+        for key, leadership in list(self._serving.items()):
+            if key not in assigned:
+                leadership.stop()
+            elif leadership.obstacle is not None:
+                note(key, error_message(leadership.obstacle, "gets no lease: "))
+            elif self._settings.spread and leadership.state is LeadershipState.WAITING:
+                lease_s = arguments.lease_ms(self._settings.options.lease_time) / 1000
+                note(key, "is not handed over. Check that its holder's call returns.", HANDOVER_S + lease_s)
+            if leadership.task is not None and leadership.task.done():
+                del self._serving[key]
+        for number, key in enumerate(assigned - self._serving.keys(), 1):
+            try:
+                role = replace(self._role, work=partial(self._repeat, key))
+                self._serving[key] = Leadership(self._coordinator, f"{self.name}/{key}", role)
+                self._serving[key].start()
+            except Exception as error:
+                self._log_failure(key, self._settings.refresh_s)
+                note(key, error_message(error, "gets no lease: "))
+            if not number % STARTS_PER_TURN:
+                await asyncio.sleep(0)
+        self._blocked = blocked
+
+    async def _repeat(self, key: str, lease: AsyncLease) -> None:
+        """Call the work for one key until the term ends. The work may swallow the cancellation, hence the checks."""
+        leadership = self._serving[key]
+        pause_s = self._settings.pause_s
+        try:
+            while leadership.lease is not None:
+                try:
+                    await self._call_in_turn(key, leadership)
+                    self._participation.key_cleared(key)
+                except (Exception, asyncio.CancelledError) as error:
+                    if leadership.lease is None:
+                        raise
+                    self._participation.key_failed(key, error, pause_s)
+                    self._log_failure(key, pause_s)
+                if leadership.lease is not None:
+                    await asyncio.sleep(pause_s)
+        finally:
+            self._queued.pop(key, None)
+            self._participation.key_cleared(key)
+
+    async def _call_in_turn(self, key: str, leadership: Leadership) -> None:
+        reason = "Keys wait too long for their turn. Raise concurrency, shorten the calls, or add processes."
+        self._queued[key] = self._delay(None, reason, self._settings.pause_s)
+        async with self._turns:
+            del self._queued[key]
+            if (lease := leadership.lease) is not None:
+                await self._call(key, lease)
+
+    def _delay(self, before: _Delay | None, reason: str, patience_s: float = 0.0) -> _Delay:
+        return _Delay(before.problem_at if before else self._clock() + max(UNSERVED_S, patience_s), reason)
+
+    async def _report(self) -> None:
+        """Publish the oldest delay that has become a problem."""
+        while True:
+            await asyncio.sleep(min(self._settings.refresh_s, 1.0))
+            oldest = min(filter(None, [self._listing, *self._blocked.values(), *self._queued.values()]), default=None)
+            self._participation.warn(oldest.reason if oldest and oldest.problem_at <= self._clock() else "")
+
+    def _log_retry(self, error: Exception, in_s: float) -> None:
+        log.warning("supervisor.retry name=%s in_s=%g error=%s", self.name, in_s, error)
+
+    def _log_failure(self, key: str, again_in_s: float) -> None:
+        log.exception("supervisor.work_failed name=%s/%s again_in_s=%g", self.name, key, again_in_s)
+
+
+async def _in_own_task(listing: Coroutine[Any, Any, Set[str]]) -> Set[str]:
+    """Await the application's code, which may swallow a cancellation or raise one of its own."""
+    task = asyncio.create_task(listing)
+    if interruption := await until_done(task):
+        raise interruption
+    if task.cancelled():
+        raise RuntimeError("the function was cancelled, but not by tenure")
+    return task.result()
+
+
+def _key_set(found: Any) -> Set[str]:
+    if isinstance(found, (str, bytes)):
+        raise UsageError(f"the keys must be a list, got the string {found!r}", "return or store a list of keys")
+    return frozenset(found)
+
+
+class _SupervisorBase(ServiceOwner[_Supervision], Generic[K, W]):
+    _noun = "supervisor"
+    _default_concurrency: int | None = None
+
+    def __init__(
+        self,
         coordinator: AnyCoordinator,
-        keys: Keys,
+        keys: str | K,
         work: W,
         *,
         name: str = "supervisor",
         spread: bool = False,
+        concurrency: int | None = None,
         refresh: arguments.Seconds = 1.0,
         pause: arguments.Seconds = 1.0,
         options: ElectionOptions = _OPTIONS,
     ) -> None:
-        if not isinstance(keys, str) and (not callable(keys) or inspect.iscoroutinefunction(keys)):
-            raise UsageError(
-                f"keys must be a plain function or a string, got {type(keys).__name__}",
-                "pass a function that returns the keys, or the key of a record that lists them",
-            )
         if isinstance(keys, str):
             arguments.name(keys, "keys")
-        arguments.name(name)
-        self._coordinator = coordinator
-        self._keys = keys
-        self._work = work
-        self._name = name
-        self._spread = spread
-        self._refresh = arguments.timeout_s(refresh, "refresh")
-        self._pause = arguments.limit_s(pause, "pause")
-        require_one_leader(options, "each key of a supervisor")
-        self._options = options
-        # The keys from the last successful refresh. Until the first one succeeds, this process serves no keys.
-        self._wanted: set[str] | None = None
-        # With ``spread``, every participating process holds one slot of this lease, which serves as the member list.
-        self._group = f"{name}:processes"
-        self._membership: context.AnyLease | None = None
-
-    @abstractmethod
-    def _begin(self, key: str) -> _Worker:
-        """Start a worker that runs ``_serve``."""
-
-    @abstractmethod
-    async def _join(self, workers: list[Any]) -> None:
-        """Wait for the workers to finish."""
-
-    @abstractmethod
-    async def _call(self, key: str) -> None:
-        """Call the work once."""
-
-    async def _supervise(self, coordinator: Any, sleep: Callable[[float], object]) -> None:
-        """Keep a worker running for each of this process's keys, until ``sleep`` raises or returns True."""
-        serving: dict[str, _Worker] = {}
-        # Cancelled workers are tracked separately so that they are not cancelled twice. A second cancellation would
-        # stop a worker from waiting for its work to finish.
-        leaving: dict[str, _Worker] = {}
-        pause_s = self._refresh
-        self._participation = Participation(coordinator, self._name, "supervisor", self._options)
-        try:
-            while not coordinator.closed:
-                try:
-                    assigned = await self._assigned_keys(coordinator)
-                    for key in serving.keys() - assigned:
-                        leaving[key] = serving.pop(key)
-                        leaving[key].cancel()
-                    serving, leaving = (
-                        {key: each for key, each in workers.items() if not each.done()}
-                        for workers in (serving, leaving)
-                    )
-                    for key in assigned - serving.keys() - leaving.keys():
-                        serving[key] = self._begin(key)
-                    pause_s = self._refresh
-                except Exception as error:
-                    # The backend is unavailable, or no thread could be started. Running workers continue while their
-                    # leases last.
-                    pause_s = max(self._refresh, min(2 * pause_s, RETRY_MAX_S))
-                    self._retry(error, pause_s)
-                if await settled(sleep(pause_s)):
-                    break
-        finally:
-            self._participation.leave()
-            if self._membership is not None:
-                self._membership._release_soon()
-                self._membership = None
-            for worker in serving.values():
-                worker.cancel()
-            await self._join([*serving.values(), *leaving.values()])
-
-    async def _assigned_keys(self, coordinator: Any) -> set[str]:
-        self._read_keys(await settled(coordinator.records.get(self._keys)) if isinstance(self._keys, str) else None)
-        if not self._spread or self._wanted is None:
-            return self._wanted or set()
-        if self._membership is None or self._membership.lost.is_set():
-            joining = coordinator.acquire(
-                self._group, lease_time=self._options.lease_time, max_leaders=MAX_LEADERS_MAX, auto_extend=True
+        elif not callable(keys):
+            raise UsageError(
+                f"keys must be a function or a string, got {type(keys).__name__}",
+                "pass a function that returns the keys, or the key of a record that lists them",
             )
-            self._membership = await settled(joining)
-            if self._membership is None:
-                return set()
-            # No work runs under this lease, so release it as soon as the coordinator starts closing.
-            self._membership.lost.on_set(self._membership._release_soon)
-        group = await settled(coordinator.group_state(self._group))
-        return share_of(str(self._membership.slot), [str(each.slot) for each in group.leaders], self._wanted)
-
-    def _read_keys(self, record: Record | None) -> None:
-        try:
-            found = self._keys() if callable(self._keys) else json.loads(record.value) if record else ()
-            if isinstance(found, (str, bytes)):
-                raise UsageError(f"the keys must be a list, got the string {found!r}", "return or store a list of keys")
-            self._wanted = set(found)
-        except Exception as error:
-            self._retry(error, self._refresh)
-
-    async def _serve(self, lead: Callable[[str], object], key: str) -> None:
-        """Compete for the key's lease and run its work. If this returns early, the next refresh starts a new worker."""
-        try:
-            await settled(lead(f"{self._name}/{key}"))
-        except Exception:
-            self._failed(key, self._refresh)
-        finally:
-            self._participation.key_cleared(key)
-
-    async def _repeat(self, latch: LeaderLatch | AsyncLeaderLatch, key: str, sleep: Callable[[float], object]) -> None:
-        # Check the lease on each iteration, because the work may swallow a cancellation or turn it into another error.
-        while (lease := latch.lease) is not None:
-            try:
-                await self._call(key)
-                self._participation.key_cleared(key)
-            except Exception as error:
-                if latch.is_leader:
-                    self._participation.key_failed(key, error, self._pause)
-                else:
-                    mark_if_interrupted(error, lease)
-                self._failed(key, self._pause)
-            if latch.is_leader and await settled(sleep(self._pause)):
-                break
-
-    def _retry(self, error: Exception, in_s: float) -> None:
-        log.warning("supervisor.retry name=%s in_s=%g error=%s", self._name, in_s, error)
-
-    def _failed(self, key: str, again_in_s: float) -> None:
-        log.exception("supervisor.work_failed name=%s/%s again_in_s=%g", self._name, key, again_in_s)
+        if inspect.iscoroutinefunction(keys) and isinstance(self, BlockingService):
+            raise UsageError("keys is a coroutine function", "write it as def, or use tenure.aio.Supervisor")
+        if concurrency is not None and (type(concurrency) is not int or concurrency < 1):
+            raise UsageError(f"concurrency={concurrency!r} is not valid", "pass an integer of at least 1")
+        arguments.name(name)
+        require_one_leader(options, "each key of a supervisor")
+        self._keys: str | K = keys
+        self._work = work
+        self._settings = _Settings(
+            coordinator.aio,
+            name,
+            spread,
+            arguments.timeout_s(refresh, "refresh"),
+            arguments.limit_s(pause, "pause"),
+            concurrency or self._default_concurrency,
+            options,
+        )
 
 
-class AsyncSupervisor(_SupervisorBase[Callable[[str], Awaitable[object]]]):
-    """Runs one task per key, with each key served by a single process.
-
-    Use it as ``await AsyncSupervisor(coordinator, keys, work).run()``. ``work`` is a coroutine function, and is
-    cancelled when its lease is lost or its key is removed.
-
-    >>> import asyncio, tenure
-    >>> async def main() -> None:
-    ...     async def serve(tenant: str) -> None:
-    ...         served.add(tenant)
-    ...         if len(served) == 2:
-    ...             running.cancel()
-    ...     served = set()
-    ...     async with tenure.aio.local() as coordinator:
-    ...         supervisor = tenure.aio.Supervisor(coordinator, lambda: ["acme", "globex"], serve)
-    ...         running = asyncio.create_task(supervisor.run())
-    ...         await asyncio.wait([running])
-    ...         print(sorted(served))
-    >>> asyncio.run(main())
-    ['acme', 'globex']
-    """
-
-    _task: asyncio.Task[None] | None = None
-    _closing = False
-
-    @property
-    def started(self) -> bool:
-        """Whether ``start`` was called."""
-        return self._task is not None
-
-    @property
-    def closed(self) -> bool:
-        """Whether ``close`` was called after ``start``."""
-        return self._closing
-
-    def start(self) -> None:
-        """Call ``run`` in a background task on the running loop. Raises UsageError if already started."""
-        check_async(self._work)
-        if self._task is not None:
-            raise UsageError("this supervisor has already been started", "create a new supervisor")
-        self._task = asyncio.get_running_loop().create_task(self.run(), name=f"tenure {self._name}")
-
-    async def close(self) -> None:
-        """Cancel the background task, and wait until all work has finished and its leases are released. Idempotent."""
-        if self._task is not None:
-            if not self._closing:
-                self._closing = self._task.cancel()
-            await asyncio.wait({self._task})
-
-    async def run(self) -> None:
-        """Serve the keys until cancelled or the coordinator closes, then cancel all work and release its leases."""
-        check_async(self._work)
-        await self._supervise(self._coordinator.aio, asyncio.sleep)
-
-    def _begin(self, key: str) -> _Worker:
-        latch = AsyncLeaderLatch(self._coordinator, self._options)
-        latch._observer = UNPUBLISHED
-        serving = self._serve(lambda name: latch.run(name, self._repeat, latch, key, asyncio.sleep), key)
-        return asyncio.create_task(serving, name=f"tenure {self._name}/{key}")
-
-    async def _join(self, workers: list[asyncio.Task[None]]) -> None:
-        if workers:
-            await asyncio.wait(workers)
-
-    async def _call(self, key: str) -> None:
-        await self._work(key)
-
-
-class Supervisor(_SupervisorBase[Callable[[str], object]]):
-    """Runs one thread per key, with each key served by a single process.
+class Supervisor(_SupervisorBase[Callable[[], Iterable[str]], Callable[[str], object]], BlockingService[_Supervision]):
+    """Calls a function again and again for each key, with each key served by a single process.
 
     Use it as a context manager, or call ``start`` and ``close``. A running function cannot be cancelled, and a key is
-    only handed over once ``work`` has returned, so ``work`` should return frequently or call
-    ``tenure.assert_leader()``.
+    only handed over once ``work`` has returned, so ``work`` should return frequently. Keys that cannot be served appear
+    in ``coordinator.problems()``.
+
+    Args:
+        coordinator: a blocking or asyncio coordinator, for example from ``tenure.connect``.
+        keys: a function that returns the current keys, or the key of a record that contains them as a JSON list.
+        work: called with a key, on any thread of a pool, while this process holds the lease ``<name>/<key>``. If it
+            raises, the exception is logged and it is called again after ``pause``. Other keys are not affected.
+        name: the prefix of the lease names.
+        spread: distribute the keys evenly among the running processes (at most 1,024). Otherwise each key is served by
+            the first process that acquires it.
+        concurrency: the most calls of ``work`` at a time in this process, 100 by default. Further keys take turns.
+        refresh: how often to reload the keys and the list of processes, in seconds.
+        pause: seconds between two calls of ``work`` for the same key.
+        options: the options for each key's lease, as for ``LeaderLatch``. ``lease_time`` (10 s by default) determines
+            how soon a crashed process is replaced.
+
+    Raises:
+        UsageError: an argument is invalid.
 
     >>> import threading, tenure
     >>> served, enough = set(), threading.Event()
@@ -319,38 +358,20 @@ class Supervisor(_SupervisorBase[Callable[[str], object]]):
     True
     """
 
-    _thread: threading.Thread | None = None  # noqa: TID251 (only a type)
-    _started_in: object = None
-
-    @property
-    def started(self) -> bool:
-        """Whether ``start`` was called."""
-        return self._thread is not None
-
-    @property
-    def closed(self) -> bool:
-        """Whether ``close`` was called after ``start``."""
-        return self.started and self._closed.is_set()
+    _default_concurrency = THREADS
 
     def start(self) -> None:
-        """Start serving the keys in the background. Raises UsageError if already started."""
+        """Start serving the keys in the background. Raises UsageError if already started or closed."""
         check_sync(self._work)
-        if self._thread is not None:
-            raise UsageError("this supervisor has already been started", "create a new supervisor")
-        self._closed = threading.Event()
-        self._started_in = this_process()
-        self._thread = DaemonThread(f"tenure-{self._name}", call_user_code, self._run)
-        self._thread.start()
+        keys = self._keys
+        pool = ThreadPool("tenure-supervisor", self._settings.concurrency or THREADS)
 
-    def close(self) -> None:
-        """Stop serving keys, wait for running calls of ``work`` to return, and release the leases. Idempotent.
+        async def call(key: str, lease: AsyncLease) -> None:
+            if refused := check_returned(self._work, await on_thread(partial(self._work, key), lease, pool=pool)):
+                raise refused
 
-        It does not wait when called from ``work`` or ``keys``.
-        """
-        if self._thread is not None and self._started_in is this_process():
-            self._closed.set()
-            if _calling.get() is not self and not threads_stopped():
-                self._thread.join()
+        listing = keys if isinstance(keys, str) else partial(on_thread, lambda: _key_set(keys()))
+        self._start(_Supervision(self._settings, listing, call))
 
     def __enter__(self) -> Supervisor:
         self.start()
@@ -359,54 +380,49 @@ class Supervisor(_SupervisorBase[Callable[[str], object]]):
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _run(self) -> None:
-        _calling.set(self)
-        without_loop(self._supervise(self._coordinator.blocking, self._closed.wait))
 
-    def _begin(self, key: str) -> _Worker:
-        thread = _Thread(self, key)
-        thread.start()
-        return thread
+class AsyncSupervisor(
+    _SupervisorBase[Callable[[], Iterable[str] | Awaitable[Iterable[str]]], Callable[[str], Awaitable[object]]],
+    AsyncService[_Supervision],
+):
+    """The asyncio version of ``Supervisor``. Use ``async with``, ``run``, or ``start`` and ``close``.
 
-    async def _join(self, workers: list[_Thread]) -> None:
-        for thread in workers:
-            thread.join()
+    ``work`` is a coroutine function, and is cancelled when its lease is lost or its key is removed. ``keys`` may be a
+    coroutine function too. By default, ``concurrency`` is unlimited.
 
-    async def _call(self, key: str) -> None:
-        with exit_forked_child():
-            self._work(key)
+    >>> import asyncio, tenure
+    >>> async def tenants() -> list[str]:
+    ...     return ["acme", "globex"]
+    >>> async def main() -> list[str]:
+    ...     served = asyncio.Queue()
+    ...     async with tenure.aio.local() as coordinator:
+    ...         async with tenure.aio.Supervisor(coordinator, tenants, served.put, pause=60):
+    ...             return sorted([await served.get(), await served.get()])
+    >>> asyncio.run(main())
+    ['acme', 'globex']
+    """
+
+    def start(self) -> None:
+        """Start serving the keys in a task on the running loop. Raises UsageError if already started or closed."""
+        self._supervision().start()
+
+    async def run(self) -> None:
+        """Serve the keys until cancelled or the coordinator closes, then cancel all work and release its leases."""
+        await self._supervision().run()
+
+    def _supervision(self) -> _Supervision:
+        check_async(self._work)
+        listing = self._keys if isinstance(self._keys, str) else partial(_awaited_keys, self._keys)
+        return self._own(_Supervision(self._settings, listing, lambda key, _: self._work(key)))
+
+    async def __aenter__(self) -> AsyncSupervisor:
+        self.start()
+        return self
+
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        await self._exit(error)
 
 
-class _Thread(DaemonThread):
-    """Serves one key until it is stopped."""
-
-    def __init__(self, supervisor: Supervisor, key: str) -> None:
-        super().__init__(f"tenure-{supervisor._name}/{key}", call_user_code, self._serve)
-        self._supervisor = supervisor
-        self._key = key
-        self._stopped = threading.Event()
-        self._latch = LeaderLatch(supervisor._coordinator, supervisor._options)
-        self._latch._observer = UNPUBLISHED
-
-    def cancel(self) -> None:
-        self._stopped.set()
-        self._latch._begin_close()
-
-    def done(self) -> bool:
-        return not self.is_alive()
-
-    def _serve(self) -> None:
-        without_loop(self._supervisor._serve(self._lead, self._key))
-
-    def _lead(self, name: str) -> None:
-        try:
-            self._latch.run(name, self._repeat)
-        except UsageError:
-            # ``cancel`` may have closed the latch before it started, in which case this error is expected.
-            if not self._stopped.is_set():
-                raise
-
-    def _repeat(self) -> None:
-        _calling.set(self._supervisor)
-        if not self._stopped.is_set():
-            without_loop(self._supervisor._repeat(self._latch, self._key, self._stopped.wait))
+async def _awaited_keys(keys: Callable[[], object]) -> Set[str]:
+    found = keys()
+    return _key_set(await found if inspect.isawaitable(found) else found)

@@ -142,8 +142,11 @@ class DaemonExecutor(concurrent.futures.ThreadPoolExecutor):
         self._pool.close(1.0 if wait else 0.0)
 
 
-async def run_in_pool(workers: ThreadPool, job: Job) -> bool:
+async def run_in_pool(workers: ThreadPool, job: Job, on_cancel: Job | None = None) -> bool:
     """Run ``job`` on a pool thread and wait for it to finish. ``job`` must not raise.
+
+    Args:
+        on_cancel: called if this task is cancelled while the job is running.
 
     Returns:
         True if this task was cancelled while the job was running. The caller must then propagate the cancellation.
@@ -173,4 +176,6 @@ async def run_in_pool(workers: ThreadPool, job: Job) -> bool:
             if claim.acquire(blocking=False):
                 raise
             cancelled = True
+            if on_cancel is not None:
+                on_cancel()
     return cancelled

@@ -1,1 +1,5 @@
-"""Long-running leadership: latches and ``leader``."""
+"""Long-running leadership.
+
+``loop`` has the one loop that keeps a process leading, and ``campaign`` decides when it takes and gives up the lease.
+The latches, ``leader`` and the supervisor only tell the loop what to run. ``service`` starts and closes it.
+"""

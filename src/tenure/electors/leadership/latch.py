@@ -1,61 +1,92 @@
-"""The blocking leader latch: an ``AsyncLeaderLatch`` on the background loop, with callbacks that run on threads."""
+"""The leader latches, which keep leadership for as long as possible rather than for a single action.
+
+Each describes its callbacks as a ``Role``, and starts a ``Leadership`` with it.
+"""
 
 from __future__ import annotations
 
-import asyncio
-import contextvars
 import inspect
-import threading
-from collections.abc import Callable, Coroutine, Iterable, Mapping
-from concurrent.futures import Future
-from typing import Any, ParamSpec, TypeVar
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from dataclasses import replace
+from functools import partial
+from typing import Any, Generic, ParamSpec, TypeVar, cast
 
 from tenure.core import arguments
 from tenure.core.api.coordinator import AnyCoordinator
-from tenure.core.api.lease import AsyncLease, Lease, mark_if_interrupted
+from tenure.core.api.lease import AsyncLease, Lease
 from tenure.core.candidates import Strategy
-from tenure.electors import context
-from tenure.electors.callables import check_sync
-from tenure.electors.leadership.aio_latch import (
-    SLOW_STOP_S,
-    AsyncCallback,
-    AsyncLeaderLatch,
-    check_not_started,
-    checked_callback,
-    latch_options,
-)
+from tenure.core.limits import RENEWED_LEASE_S
+from tenure.electors.callables import check_async, check_sync
 from tenure.electors.leadership.campaign import Preference
+from tenure.electors.leadership.loop import AsyncCallback, Leadership, LeaderWork, Role
+from tenure.electors.leadership.service import AsyncService, BlockingService, ServiceOwner, on_thread
 from tenure.electors.options import ElectionOptions
-from tenure.electors.runs.background import background
-from tenure.electors.runs.base import BlockingState
+from tenure.electors.runs.base import BlockingState, ElectorBase
+from tenure.electors.runs.tasks import AsyncState
 from tenure.observe.listeners import ElectionListener
-from tenure.runtime import logs
 from tenure.runtime.errors import UsageError
-from tenure.runtime.forks import exit_forked_child, this_process
-from tenure.runtime.io_thread import on_io_thread, threads_stopped
-from tenure.runtime.thread_pool import run_in_pool
-
-log = logs.Logger(__name__)
 
 P = ParamSpec("P")
 T = TypeVar("T")
-Callback = Callable[[Lease], object]
+L = TypeVar("L", Lease, AsyncLease)
+Self = TypeVar("Self", bound="_Latch[Any]")
 
 
-class _InnerLatch(AsyncLeaderLatch):
-    """An asyncio latch that turns ``SystemExit`` in a ``node_id`` function into an error, to protect the
-    shared loop.
-    """
+class _Latch(ElectorBase, ServiceOwner[Leadership], Generic[L]):
+    """What both latches share. ``L`` is the kind of lease that the callbacks receive."""
 
-    def _request(self) -> dict[str, Any]:
-        try:
-            return super()._request()
-        except (SystemExit, KeyboardInterrupt) as error:
-            hint = "it must return a node id or raise a subclass of Exception"
-            raise UsageError(f"your node_id function raised {type(error).__name__}", hint) from error
+    _noun = "latch"
+    _default_options = ElectionOptions(lease_time=RENEWED_LEASE_S)
+
+    def __init__(
+        self,
+        coordinator: AnyCoordinator,
+        options: ElectionOptions | None = None,
+        *,
+        strategy: Strategy | None = None,
+        rank: int = 0,
+        weight: float = 1.0,
+        metadata: Mapping[str, Any] | None = None,
+        preempt_after: arguments.Seconds | None = None,
+        on_elected: Callable[[L], object] | None = None,
+        on_lost: Callable[[L], object] | None = None,
+        listeners: Iterable[ElectionListener] = (),
+    ) -> None:
+        super().__init__(coordinator, options, listeners=listeners)
+        self._role = Role(
+            self.options,
+            Preference(strategy, rank, weight, metadata, preempt_after),
+            self._listeners,
+            on_elected=None if on_elected is None else self._callback(on_elected, "on_elected"),
+            on_lost=None if on_lost is None else self._callback(on_lost, "on_lost"),
+        )
+
+    def _callback(self, callback: Callable[[Any], object], field: str) -> AsyncCallback:
+        if not callable(callback):
+            raise UsageError(
+                f"{field} must be callable, got {type(callback).__name__}", "pass a function that takes the lease"
+            )
+        return callback
+
+    def for_tenant(self: Self, tenant_id: str) -> Self:
+        """Return a latch for one tenant, as ``LeaderElector.for_tenant`` does. Raises UsageError after ``start``."""
+        self._check_new()
+        return super().for_tenant(tenant_id)
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether the latch is currently the leader, according to the local clock. Thread-safe."""
+        return self._lease is not None
+
+    @property
+    def _lease(self) -> AsyncLease | None:
+        return None if self._service is None else self._service.lease
+
+    def _leadership(self, name: str, work: LeaderWork | None = None) -> Leadership:
+        return Leadership(self._aio, self._full_name(name), replace(self._role, options=self.options, work=work))
 
 
-class LeaderLatch(BlockingState):
+class LeaderLatch(_Latch[Lease], BlockingState, BlockingService[Leadership]):
     """Holds leadership for as long as possible, and competes for it again after losing it.
 
     A latch serves one lease name, and always renews its lease automatically. Callbacks run one at a time on a
@@ -93,34 +124,14 @@ class LeaderLatch(BlockingState):
     True
     """
 
-    def __init__(
-        self,
-        coordinator: AnyCoordinator,
-        options: ElectionOptions | None = None,
-        *,
-        strategy: Strategy | None = None,
-        rank: int = 0,
-        weight: float = 1.0,
-        metadata: Mapping[str, Any] | None = None,
-        preempt_after: arguments.Seconds | None = None,
-        on_elected: Callback | None = None,
-        on_lost: Callback | None = None,
-        listeners: Iterable[ElectionListener] = (),
-    ) -> None:
-        super().__init__(coordinator, latch_options(options), listeners=listeners)
-        self._preference = Preference(strategy, rank, weight, metadata, preempt_after)
-        self._on_elected = _checked(on_elected, "on_elected")
-        self._on_lost = _checked(on_lost, "on_lost")
-        self._inner: AsyncLeaderLatch | None = None
-        self._closed = False
-        self._started_in: object = None
-        # The id of the thread that is currently running a callback, or 0.
-        self._calling = 0
-
-    def for_tenant(self, tenant_id: str) -> LeaderLatch:
-        """Return a latch for one tenant, as ``LeaderElector.for_tenant`` does. Raises UsageError after ``start``."""
-        check_not_started(self._inner is not None or self._closed)
-        return super().for_tenant(tenant_id)
+    def _callback(self, callback: Callable[[Any], object], field: str) -> AsyncCallback:
+        super()._callback(callback, field)
+        if inspect.iscoroutinefunction(callback):
+            raise UsageError(
+                f"{field} is a coroutine function, but LeaderLatch calls it on a thread",
+                "write it as def, or use AsyncLeaderLatch",
+            )
+        return lambda lease: on_thread(partial(callback, lease._for_threads()), lease)
 
     def start(self, name: str) -> None:
         """Start competing for ``name`` in the background, and return immediately.
@@ -129,36 +140,7 @@ class LeaderLatch(BlockingState):
             UsageError: the name or node id is invalid, or the latch has already been started or closed.
             Exception: any exception from your ``node_id`` function. You can call ``start`` again afterwards.
         """
-        self._start(name, lambda lease: self._call(self._on_elected, lease))
-
-    def _start(self, name: str, elected: AsyncCallback) -> None:
-        check_not_started(self._inner is not None or self._closed)
-        inner: AsyncLeaderLatch = _InnerLatch(
-            self._coordinator,
-            self.options,
-            on_elected=elected,
-            on_lost=lambda lease: self._call(self._on_lost, lease),
-        )
-        # These were already validated by this latch's constructor.
-        inner._listeners = self._listeners
-        inner._preference = self._preference
-        inner._observer = self._observer
-        if self.tenant is not None:
-            inner = inner.for_tenant(self.tenant)
-        runner = background()
-        try:
-            self._started_in = this_process()
-            self._inner = inner
-            # Check again, because a concurrent ``close`` may have run before ``_inner`` was set.
-            check_not_started(self._closed)
-            runner.closers[self] = inner.close
-            self._wait(inner.start(name))
-        except BaseException:
-            # The ``node_id`` function raised, or Ctrl-C arrived. The inner latch may have started anyway, so close it.
-            self._inner = None
-            runner.closers.pop(self, None)
-            runner.call(inner._begin_close)
-            raise
+        self._start(self._leadership(name))
 
     def run(self, name: str, work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T | None:
         """Call ``work(*args, **kwargs)`` whenever this latch is the leader for ``name``, and block until it finishes.
@@ -180,64 +162,18 @@ class LeaderLatch(BlockingState):
         'nothing more to poll'
         """
         check_sync(work)
-        ended: list[Future[T]] = []
-
-        def end(done: Future[T]) -> None:
-            ended.append(done)
-            error = done.exception()
-            if self._inner is not None and isinstance(error, Exception):
-                self._inner._run.failed(error)
-            elif self._inner is not None and isinstance(error, SystemExit):
-                self._inner._run.exit = error
-            self._begin_close()
-
-        def call(lease: Lease) -> None:
-            done = _outcome(work, args, kwargs)
-            mark_if_interrupted(done.exception(), lease)
-            if self.is_leader:
-                end(done)
-            elif (error := done.exception()) is not None:
-                log.warning("latch.work_interrupted name=%s token=%d error=%r", lease.name, lease.token, error)
-
-        async def elected(lease: AsyncLease) -> None:
-            try:
-                await self._call(self._on_elected, lease)
-                if self.is_leader:
-                    await self._call(call, lease)
-            except RuntimeError as error:
-                # No thread could be started. Give up leadership rather than hold it without doing the work.
-                failed: Future[T] = Future()
-                failed.set_exception(error)
-                end(failed)
-
-        self._start(name, elected)
-        assert self._inner is not None
+        leadership = self._leadership(name, partial(on_thread, partial(work, *args, **kwargs)))
+        self._start(leadership)
         try:
-            self._wait(self._inner.ended())
+            self._wait(leadership.ended())
         finally:
             self.close()
-        return ended[0].result() if ended else None
-
-    @property
-    def started(self) -> bool:
-        """Whether ``start`` or ``run`` was called."""
-        return self._inner is not None
-
-    @property
-    def closed(self) -> bool:
-        """Whether ``close`` was called."""
-        return self._closed
+        return cast("T | None", leadership.result())
 
     @property
     def lease(self) -> Lease | None:
         """The current lease, or None if the latch is not the leader or is stepping down or being closed."""
-        lease = None if self._inner is None else self._inner.lease
-        return None if lease is None else lease._for_threads()
-
-    @property
-    def is_leader(self) -> bool:
-        """Whether the latch is currently the leader, according to the local clock. Thread-safe."""
-        return self._inner is not None and self._inner.is_leader
+        return None if (lease := self._lease) is None else lease._for_threads()
 
     def wait(self, timeout: arguments.Seconds | None = None) -> bool:
         """Block until the latch is the leader.
@@ -251,41 +187,9 @@ class LeaderLatch(BlockingState):
         Raises:
             UsageError: the latch was not started, ``timeout`` is invalid, or this is a forked child.
         """
-        if self._inner is None:
+        if self._service is None:
             raise UsageError("this latch was not started", "call start(name) first")
-        return self._wait(self._inner.wait(timeout))
-
-    def close(self) -> None:
-        """Close the latch. If it is the leader, call ``on_lost`` and release the lease. Closing twice is harmless.
-
-        This waits for the release, except in one of the latch's callbacks or on an I/O thread, where waiting would
-        deadlock. In a forked child it does not affect the parent's latch.
-        """
-        self._closed = True
-        inner = self._inner
-        if inner is None or this_process() is not self._started_in or threads_stopped():
-            return
-        lease = inner._callback_lease
-        in_callback = lease is not None and context.current_lease(lease.name) is lease._for_threads()
-        if in_callback or threading.get_ident() == self._calling or on_io_thread():
-            background().run(self._end(inner))
-            return
-        self._wait(self._end(inner))
-
-    def _begin_close(self) -> None:
-        """Like ``close``, but without waiting for the release."""
-        self._closed = True
-        if self._inner is not None and this_process() is self._started_in:
-            background().run(self._end(self._inner))
-
-    async def _end(self, inner: AsyncLeaderLatch) -> None:
-        lease = inner._callback_lease
-        warning = asyncio.get_running_loop().call_later(SLOW_STOP_S, inner._warn_if_still_working, lease)
-        try:
-            await inner.close()
-        finally:
-            warning.cancel()
-        background().closers.pop(self, None)
+        return self._wait(self._service.wait(timeout))
 
     def __enter__(self) -> LeaderLatch:
         return self
@@ -293,48 +197,66 @@ class LeaderLatch(BlockingState):
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self.close()
 
-    def _wait(self, work: Coroutine[Any, Any, T]) -> T:
-        if this_process() is not self._started_in:
-            work.close()
-            raise UsageError("this latch was started in the parent of this process", "start a latch after the fork")
-        return background().wait(work)
 
-    async def _call(self, callback: Callback | None, lease: AsyncLease) -> None:
-        if callback is None:
-            return
-        callback_context = contextvars.copy_context().run(context.under_blocking_lease, lease)
+class AsyncLeaderLatch(_Latch[AsyncLease], AsyncState, AsyncService[Leadership]):
+    """Holds leadership for as long as possible, and competes for it again after losing it.
 
-        def call() -> None:
-            self._calling = threading.get_ident()
-            try:
-                with exit_forked_child():
-                    callback_context.run(callback, lease._for_threads())
-            except BaseException as error:
-                # Catch SystemExit too, because it would only end this thread and go unreported.
-                log.exception("latch.callback_failed name=%s token=%d", lease.name, lease.token)
-                if self._inner is not None:
-                    self._inner._run.callback_raised(error)
-            finally:
-                self._calling = 0
+    A latch serves one lease name on one event loop. The arguments are those of ``LeaderLatch``, except that the
+    callbacks may also be coroutine functions. Callbacks run one at a time, each in its own task, and can get the
+    latch's lease from ``current_lease``.
 
-        await run_in_pool(background().latches, call)
+    >>> import asyncio, tenure
+    >>> async def main() -> bool:
+    ...     async with tenure.aio.local() as coordinator, tenure.aio.LeaderLatch(coordinator) as latch:
+    ...         await latch.start("scheduler")
+    ...         return await latch.wait(5)
+    >>> asyncio.run(main())
+    True
+    """
 
+    async def start(self, name: str) -> None:
+        """Start competing for ``name`` in a background task. Raises the same errors as ``LeaderLatch.start``."""
+        self._own(self._leadership(name)).start()
 
-def _outcome(work: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Future[T]:
-    """Call ``work``, and return a completed future with its result or exception."""
-    done: Future[T] = Future()
-    try:
-        with exit_forked_child():
-            done.set_result(work(*args, **kwargs))
-    except BaseException as error:
-        done.set_exception(error)
-    return done
+    async def run(self, name: str, work: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T | None:
+        """Await ``work(*args, **kwargs)`` whenever this latch is the leader for ``name``, until the work finishes.
 
+        If the lease is lost or the latch steps down, the work is cancelled, and it is restarted when the latch becomes
+        leader again. It runs in its own task, after ``on_elected``. The return value and errors are those of
+        ``LeaderLatch.run``.
 
-def _checked(callback: Callback | None, field: str) -> Callback | None:
-    if inspect.iscoroutinefunction(callback):
-        raise UsageError(
-            f"{field} is a coroutine function, but LeaderLatch calls it on a thread",
-            "write it as def, or use AsyncLeaderLatch",
-        )
-    return checked_callback(callback, field)
+        >>> import asyncio, tenure
+        >>> async def main() -> str | None:
+        ...     async with tenure.aio.local() as coordinator:
+        ...         return await tenure.aio.LeaderLatch(coordinator).run("poller", poll)
+        >>> async def poll() -> str:
+        ...     return "nothing more to poll"
+        >>> asyncio.run(main())
+        'nothing more to poll'
+        """
+        check_async(work)
+        leadership = self._own(self._leadership(name, lambda _: work(*args, **kwargs)))
+        await leadership.run()
+        return cast("T | None", leadership.result())
+
+    @property
+    def lease(self) -> AsyncLease | None:
+        """The current lease, or None if the latch is not the leader or is stepping down or being closed."""
+        return self._lease
+
+    async def wait(self, timeout: arguments.Seconds | None = None) -> bool:
+        """Wait until the latch is the leader. See ``LeaderLatch.wait``."""
+        if not self.started and not self.closed:
+            raise UsageError("this latch was not started", "await start(name) first")
+        return self._service is not None and await self._service.wait(timeout)
+
+    async def ended(self) -> None:
+        """Wait until the latch has stopped competing for leadership."""
+        if self._service is not None:
+            await self._service.ended()
+
+    async def __aenter__(self) -> AsyncLeaderLatch:
+        return self
+
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        await self._exit(error)

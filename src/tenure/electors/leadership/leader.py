@@ -1,115 +1,131 @@
-"""Runs a ``@leader`` function in the elected process, for as long as that process remains the leader."""
+"""``leader``: a function that runs in the elected process, and is restarted if it fails."""
 
 from __future__ import annotations
 
-import asyncio
-import contextvars
-import functools
 import inspect
 import threading
-from collections.abc import Awaitable, Callable
-from typing import Any, Final
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
+from typing import Any
 
-from tenure.core.api.coordinator import AsyncBaseCoordinator
+from tenure.core import arguments
+from tenure.core.api.coordinator import AnyCoordinator, AsyncBaseCoordinator, BaseCoordinator
 from tenure.core.api.lease import AsyncLease
-from tenure.electors import context
+from tenure.core.candidates import Strategy
+from tenure.core.limits import RENEWED_LEASE_S
 from tenure.electors.callables import check_async, check_returned, check_sync
-from tenure.electors.leadership.aio_latch import AsyncLeaderLatch
 from tenure.electors.leadership.campaign import Preference
+from tenure.electors.leadership.loop import Leadership, LeaderWork, Role
+from tenure.electors.leadership.service import AsyncService, BlockingService, FunctionExited, ServiceOwner, on_thread
 from tenure.electors.options import ElectionOptions
-from tenure.electors.reports.presence import Participation
-from tenure.electors.runs.background import background
-from tenure.electors.runs.cancellation import until_done
-from tenure.runtime import logs
 from tenure.runtime.errors import UsageError
-from tenure.runtime.forks import exit_forked_child
-from tenure.runtime.thread_pool import run_in_pool
-
-log = logs.Logger(__name__)
-
-# The backoff after a leader function raises. It doubles with each consecutive failure.
-PAUSE_S: Final = 1.0
-PAUSE_MAX_S: Final = 30.0
 
 
-class Leader:
-    """Takes part in the election for one name, and runs the leader function while elected."""
+class _Leader(ServiceOwner[Leadership]):
+    _noun = "leader"
 
-    def __init__(
-        self, name: str, work: Callable[[], Awaitable[object]], options: ElectionOptions, preference: Preference
-    ) -> None:
-        self._name = name
-        self._work = work
-        self._options = options
-        self._preference = preference
-        self._latch: AsyncLeaderLatch | None = None
+    def __init__(self, leadership: Callable[[], Leadership]) -> None:
+        self._leadership = leadership
 
     @property
-    def lease(self) -> AsyncLease | None:
-        """The current lease, or None if this process is not the leader."""
-        return None if self._latch is None else self._latch.lease
-
-    async def lead(self, coordinator: AsyncBaseCoordinator) -> None:
-        """Take part in the election until this task is cancelled or the coordinator is closed."""
-        # This process remains a participant during the pause between two latches.
-        strategy = self._preference.strategy
-        participation = Participation(coordinator, self._name, "latch", self._options, strategy, self._step_down)
-        try:
-            await self._lead(coordinator, participation)
-        finally:
-            participation.leave(orderly=True)
-
-    def _step_down(self, token: int, aside_s: float) -> None:
-        if self._latch is not None:
-            self._latch._step_down(token, aside_s)
-
-    async def _lead(self, coordinator: AsyncBaseCoordinator, participation: Participation) -> None:
-        pause_s = PAUSE_S
-        clock = asyncio.get_running_loop().time
-        while True:
-            began = clock()
-            # Keep the campaign, which remembers a request to stand aside.
-            campaign = None if self._latch is None else self._latch._campaign
-            self._latch = AsyncLeaderLatch(coordinator, self._options)
-            self._latch._campaign = campaign
-            self._latch._preference = self._preference
-            self._latch._observer = participation
-            running = asyncio.create_task(self._latch.run(self._name, self._run_and_keep_leading))
-            cancellation = await until_done(running)
-            if cancellation is not None:
-                raise cancellation
-            try:
-                running.result()
-                return
-            except (Exception, asyncio.CancelledError):
-                # A CancelledError here is a failure of the function, such as awaiting a cancelled task.
-                pause_s = PAUSE_S if clock() - began > PAUSE_MAX_S else pause_s
-                log.exception("leader.work_failed name=%s again_in_s=%g", self._name, pause_s)
-                await asyncio.sleep(pause_s)
-                pause_s = min(2 * pause_s, PAUSE_MAX_S)
-
-    async def _run_and_keep_leading(self) -> None:
-        try:
-            await self._work()
-        except SystemExit as error:
-            raise _failure(error) from error
-        # Keep the lease after the function returns, because otherwise every process would run it in turn.
-        if self.lease is not None:
-            await asyncio.Event().wait()
+    def is_leader(self) -> bool:
+        """Whether this process is currently a leader, according to the local clock. Thread-safe."""
+        return self._service is not None and self._service.lease is not None
 
 
-def leader_work(name: str, function: Any, wrapped: Any, is_async: bool) -> Callable[[], Awaitable[object]]:
-    """Check a leader function, and return a coroutine function that calls it through ``wrapped``."""
+class LeaderService(_Leader, BlockingService[Leadership]):
+    """The result of ``tenure.leader``. Pass it to ``tenure.serve``, or call ``start`` and ``close``."""
+
+    def start(self) -> None:
+        """Start competing in the background. Raises UsageError after an earlier ``start`` or ``close``."""
+        self._start(self._leadership())
+
+
+class AsyncLeaderService(_Leader, AsyncService[Leadership]):
+    """The result of ``tenure.aio.leader``. Pass it to ``tenure.aio.serve``, or await ``start`` and ``close``."""
+
+    async def start(self) -> None:
+        """See ``LeaderService.start``."""
+        self._own(self._leadership()).start()
+
+
+def leader(
+    coordinator: AnyCoordinator,
+    name: str,
+    *,
+    lease_time: arguments.Seconds = RENEWED_LEASE_S,
+    max_leaders: int = 1,
+    strategy: Strategy | None = None,
+    rank: int = 0,
+    weight: float = 1.0,
+    metadata: Mapping[str, Any] | None = None,
+    preempt_after: arguments.Seconds | None = None,
+) -> Callable[[Callable[[threading.Event], object]], LeaderService]:
+    """Define a long-running function that runs in the process that leads ``name``. Pass the result to ``serve``.
+
+    The function runs in a thread, and must return soon after the ``threading.Event`` that it receives is set. If it
+    returns earlier, the process remains the leader. If it raises, the process steps down and competes again after a
+    backoff of up to 30 seconds. Unlike with ``LeaderLatch.run``, a failing function therefore never ends the process,
+    whose Raft node the other replicas may need.
+
+    Args:
+        lease_time: seconds until another process takes over if the leader's machine dies.
+        max_leaders: how many processes run the function at the same time.
+        strategy, rank, weight, metadata, preempt_after: prefer certain processes, as for ``LeaderLatch``.
+
+    Raises:
+        UsageError: an argument is invalid, or the function has the wrong parameters.
+    """
+    options = ElectionOptions(lease_time=lease_time, max_leaders=max_leaders)
+    define = _definition(coordinator, name, options, Preference(strategy, rank, weight, metadata, preempt_after), False)
+    return lambda function: LeaderService(define(function))
+
+
+def leader_async(
+    coordinator: AnyCoordinator,
+    name: str,
+    *,
+    lease_time: arguments.Seconds = RENEWED_LEASE_S,
+    max_leaders: int = 1,
+    strategy: Strategy | None = None,
+    rank: int = 0,
+    weight: float = 1.0,
+    metadata: Mapping[str, Any] | None = None,
+    preempt_after: arguments.Seconds | None = None,
+) -> Callable[[Callable[[], Awaitable[object]]], AsyncLeaderService]:
+    """The asyncio version of ``tenure.leader``. The function takes no arguments, and is stopped by cancellation."""
+    options = ElectionOptions(lease_time=lease_time, max_leaders=max_leaders)
+    define = _definition(coordinator, name, options, Preference(strategy, rank, weight, metadata, preempt_after), True)
+    return lambda function: AsyncLeaderService(define(function))
+
+
+def _definition(
+    coordinator: AnyCoordinator, name: str, options: ElectionOptions, preference: Preference, is_async: bool
+) -> Callable[[Any], Callable[[], Leadership]]:
+    if not isinstance(coordinator, (BaseCoordinator, AsyncBaseCoordinator)):
+        raise UsageError(
+            f"leader needs a coordinator, got {type(coordinator).__name__}", 'write @tenure.leader(coordinator, "name")'
+        )
+    arguments.name(name)
+
+    def define(function: Any) -> Callable[[], Leadership]:
+        role = Role(options, preference, work=leader_work(name, function, function, is_async), restarts=True)
+        return partial(Leadership, coordinator.aio, name, role)
+
+    return define
+
+
+def leader_work(name: str, function: Any, wrapped: Any, is_async: bool) -> LeaderWork:
+    """Check a leader function, and return work that calls it through ``wrapped``."""
     if is_async:
         check_async(function)
         hint = "an async leader function takes no arguments, because it is stopped by cancellation"
         _check_parameters(name, function, (), hint)
-        work: Callable[[], Awaitable[object]] = wrapped
-        return work
+        return partial(_call_async, wrapped)
     check_sync(function)
     hint = "define it as 'def work(stop)', and loop with 'while not stop.wait(1)'"
     _check_parameters(name, function, (threading.Event(),), hint)
-    return _in_thread(name, wrapped)
+    return partial(_call_blocking, wrapped)
 
 
 def _check_parameters(name: str, function: Callable[..., object], args: tuple[object, ...], hint: str) -> None:
@@ -119,48 +135,21 @@ def _check_parameters(name: str, function: Callable[..., object], args: tuple[ob
         raise UsageError(f"the leader function for {name!r} has the wrong parameters", hint) from None
 
 
-def _in_thread(name: str, function: Callable[[threading.Event], object]) -> Callable[[], Awaitable[None]]:
-    """Wrap a synchronous leader function in a coroutine function that runs it in a thread.
-
-    Because a thread cannot be cancelled, the function receives an event that is set when it should return.
-    """
-
-    def call(stop: threading.Event, errors: list[BaseException]) -> None:
-        try:
-            with exit_forked_child():
-                refused: UsageError | None = check_returned(function, function(stop))
-            if refused is not None:
-                raise refused
-        except BaseException as error:
-            errors.append(error)
-
-    async def work() -> None:
-        lease = context.assert_leader(name)
-        stop = threading.Event()
-        assert isinstance(lease, AsyncLease)
-        errors: list[BaseException] = []
-        call_context = contextvars.copy_context().run(context.under_blocking_lease, lease)
-        # Set the event directly when the lease is lost, because the application may be blocking the event loop.
-        remove_callback = lease.lost.on_set(stop.set)
-        running = asyncio.create_task(
-            run_in_pool(background().latches, functools.partial(call_context.run, call, stop, errors))
-        )
-        try:
-            await asyncio.wait({running})
-        finally:
-            remove_callback()
-            stop.set()
-            await until_done(running)
-            # Also while being cancelled, so that an error during the function's cleanup is logged.
-            for error in errors:
-                if isinstance(error, Exception):
-                    raise error
-                raise _failure(error) from error
-        running.result()
-
-    return work
+async def _call_async(function: Callable[[], Awaitable[object]], lease: AsyncLease) -> None:
+    try:
+        await function()
+    except SystemExit as error:
+        raise FunctionExited(error) from error
 
 
-def _failure(error: BaseException) -> Exception:
-    """Convert an exception such as SystemExit, which would otherwise stop the application's event loop."""
-    return RuntimeError(f"the leader function raised {type(error).__name__}")
+async def _call_blocking(function: Callable[[threading.Event], object], lease: AsyncLease) -> None:
+    stop = threading.Event()
+    # Set the event directly when the lease is lost, because the application may be blocking the event loop.
+    disarm = lease.lost.on_set(stop.set)
+    try:
+        value = await on_thread(partial(function, stop), lease, on_cancel=stop.set)
+    finally:
+        disarm()
+        stop.set()
+    if refused := check_returned(function, value):
+        raise refused

@@ -109,6 +109,9 @@ class _Seat:
     def block(self, now: float, message: str) -> None:
         self.update(obstacle=message)
 
+    def warn(self, now: float, message: str) -> None:
+        self.update(warning=message, warned=self.entry.warned if self.entry.warning else now)
+
     def fail_key(self, now: float, key: str, message: str, again_in_s: float) -> None:
         before, until = self.keys.get(key, (None, now))
         failures = reports.with_failure(before if now < until else None, 0.0, self.entry.node_id, message, now)
@@ -387,7 +390,7 @@ def _strategy_name(strategy: object) -> str:
     return "" if strategy is None else type(strategy).__name__
 
 
-def _message(error: BaseException, about: str = "") -> str:
+def error_message(error: BaseException, about: str = "") -> str:
     try:
         text = f"{about}{type(error).__name__}: {error}".removesuffix(": ")
     except Exception:
@@ -410,7 +413,7 @@ class RunObserver:
     def blocked(self, error: BaseException) -> None:
         """Called when asking for the lease raises."""
 
-    def leave(self) -> None:
+    def leave(self, *, orderly: bool = False) -> None:
         """Called when a latch stops competing."""
 
 
@@ -446,7 +449,7 @@ class ElectorUses(RunObserver):
             return
         now = presence.loop.clock()
         if outcome is Outcome.FAILED and error is not None:
-            failures = reports.with_failure(entry.failures, entry.worked, entry.node_id, _message(error), now)
+            failures = reports.with_failure(entry.failures, entry.worked, entry.node_id, error_message(error), now)
             presence.use(entry._replace(at=now, failures=failures))
         elif outcome is Outcome.COMPLETED:
             presence.use(entry._replace(at=now, worked=now))
@@ -477,6 +480,7 @@ class Participation(RunObserver):
             call_soon = asyncio.get_running_loop().call_soon_threadsafe
             self._on_step_down = lambda token, aside_s: call_soon(on_step_down, token, aside_s)
         self._orderly = True
+        self._warning = ""
         self._failing_keys: set[str] = set()
         self._presence: Presence | None = None
         # Whatever is wrong with the coordinator, the participant's own next call reports it.
@@ -518,15 +522,21 @@ class Participation(RunObserver):
         presence.post(presence.unwatch, lease.name, lease.token)
 
     def raised(self, error: BaseException) -> None:
-        self._change(_Seat.fail, _message(error))
+        self._change(_Seat.fail, error_message(error))
 
     def blocked(self, error: BaseException) -> None:
-        self._change(_Seat.block, _message(error))
+        self._change(_Seat.block, error_message(error))
+
+    def warn(self, message: str) -> None:
+        """Publish a problem that only this participant can see, or its end if ``message`` is empty."""
+        if message != self._warning:
+            self._warning = message
+            self._change(_Seat.warn, message)
 
     def key_failed(self, key: str, error: BaseException, again_in_s: float) -> None:
         """Report that a supervisor's work for one key has raised."""
         self._failing_keys.add(key)
-        self._change(_Seat.fail_key, key, _message(error, f"{key}: "), again_in_s)
+        self._change(_Seat.fail_key, key, error_message(error, f"{key}: "), again_in_s)
 
     def key_cleared(self, key: str) -> None:
         """Report that a supervisor's work for one key has succeeded, or that another process serves the key."""
@@ -536,5 +546,6 @@ class Participation(RunObserver):
 
     def leave(self, *, orderly: bool = False) -> None:
         """Stop taking part. If the last period of leadership failed, this counts as dying, unless it is ``orderly``."""
+        self.warn("")
         self._change(_Seat.leave, orderly or self._orderly)
         self._presence = None

@@ -97,6 +97,7 @@ class ElectionEntry(NamedTuple):
         worked: when the last period of leadership began in which the function did not fail.
         obstacle: the error that keeps a participant from asking for the lease.
         forgotten: an operator has discarded everything up to this time.
+        warning, warned: a problem that only this participant can see, and since when.
     """
 
     name: str
@@ -116,6 +117,8 @@ class ElectionEntry(NamedTuple):
     worked: float = 0.0
     obstacle: str = ""
     forgotten: float = 0.0
+    warning: str = ""
+    warned: float = 0.0
 
 
 class Heading(NamedTuple):
@@ -229,6 +232,7 @@ def shifted(entry: ElectionEntry, offset: float) -> ElectionEntry:
         closed=move(entry.closed),
         died=move(entry.died),
         worked=move(entry.worked),
+        warned=move(entry.warned),
         failures=failures,
         terms=tuple(
             Term(each.token, each.slot, move(each.joined), move(each.began), move(each.ended), each.end)
@@ -275,7 +279,8 @@ def _merged_failures(series: list[Failures], worked: float) -> Failures | None:
         return series[-1] if series else None
     total = 0
     times = set[float]()
-    for each in current:
+    # Begin with the longest series, because it may contain a report that has been moved into the past but not deleted.
+    for each in sorted(current, key=lambda each: -each.total):
         total += each.total if times.isdisjoint(each.times) else len(set(each.times) - times)
         times.update(each.times)
     first = min(each.first for each in current)

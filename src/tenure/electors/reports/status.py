@@ -70,6 +70,7 @@ class ElectionStatus:
         leaderless_since: in the state ``"leaderless"``, since when a leader could have been elected.
         obstacle: an error that keeps a participant from asking for the lease.
         changes: when leadership recently ended unplanned, oldest first. For a group, this covers its worst slot.
+        warning, warning_since: why a supervisor does not serve some keys, or why a leader does not give way.
     """
 
     name: str
@@ -86,6 +87,8 @@ class ElectionStatus:
     leaderless_since: datetime | None = None
     obstacle: str = ""
     changes: tuple[datetime, ...] = ()
+    warning: str = ""
+    warning_since: datetime | None = None
 
 
 class _Election(NamedTuple):
@@ -158,6 +161,7 @@ def _status(election: _Election, leases: Sequence[LeaseInfo], now: float) -> Ele
     if leases and entry.kind == "elector":
         standbys |= Counter(leases[0].waiting)
     since = _leaderless_since(election) if state == "leaderless" else None
+    warner = min((each for each, _ in running if each.warning), key=lambda each: each.warned, default=None)
     return ElectionStatus(
         entry.name,
         entry.kind,
@@ -175,6 +179,8 @@ def _status(election: _Election, leases: Sequence[LeaseInfo], now: float) -> Ele
         None if since is None else moment(since),
         next((each.obstacle for each, _ in running if each.obstacle), ""),
         tuple(map(moment, _unplanned_changes(entry.terms))),
+        f"{warner.node_id} reports: {warner.warning}" if warner else "",
+        moment(warner.warned) if warner else None,
     )
 
 

@@ -14,7 +14,7 @@ from tenure.core.api.lease import Lease
 from tenure.core.values import LeaderGroupState, LeaderState
 from tenure.electors.observers import Listeners
 from tenure.electors.options import ElectionOptions, acquire_arguments
-from tenure.electors.reports.presence import ElectorUses, RunObserver
+from tenure.electors.reports.presence import ElectorUses
 from tenure.electors.runs.run import ElectorRun
 from tenure.observe.listeners import ElectionListener, checked
 from tenure.runtime.env import boot_clock
@@ -31,8 +31,6 @@ class ElectorBase:
     """
 
     tenant: str | None = None
-    # A latch publishes itself, unless its owner sets this, as a supervisor and a ``leader`` decorator do.
-    _observer: RunObserver | None = None
     # Whether this kind of elector can cancel a running action.
     _cancellable: ClassVar[bool] = False
     _default_options: ClassVar[ElectionOptions] = ElectionOptions()

@@ -44,7 +44,6 @@ class ElectorRun(Generic[T]):
         cancelled_on_loss: whether the elector cancelled the work because the lease was lost.
         result_error: the error to raise because the action returned an unsuitable value, such as a coroutine.
         interruption: the CancelledError or KeyboardInterrupt that interrupted the caller.
-        exit: the SystemExit with which a blocking latch's work ended. It does not affect the outcome.
     """
 
     # Class-level defaults keep construction cheap, since most runs only change a few of these.
@@ -57,7 +56,6 @@ class ElectorRun(Generic[T]):
     result_error: UsageError | None = None
     interruption: BaseException | None = None
     error: BaseException | None = None
-    exit: SystemExit | None = None
     _lost: bool | None = None
 
     def __init__(self, name: str, listeners: Listeners | None = None, observer: RunObserver = UNPUBLISHED) -> None:
@@ -125,7 +123,7 @@ class ElectorRun(Generic[T]):
             mark_if_interrupted(self.error, self.lease)
         observer, self.observer = self.observer, UNPUBLISHED
         if self.lease is not None:
-            observer.ended(self.lease, outcome, self.result_error or self.error or self.exit)
+            observer.ended(self.lease, outcome, self.result_error or self.error)
         report, self._report = self._report, None
         if report is not None and self.lease is not None:
             error = self.result_error or self.error

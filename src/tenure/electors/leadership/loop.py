@@ -1,0 +1,379 @@
+"""The loop that keeps a process leading, beneath both latches, ``leader`` and the supervisor.
+
+::
+
+    WAITING --granted--> LEADING --lost, asked to stop, or the work ended--> STOPPING --released--> WAITING
+
+After an error, the way back to WAITING leads through PAUSED. A loop that is closing goes to ENDED instead. Each state
+is one method that returns the next state, as in the main loop of hashicorp/raft.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+import inspect
+from collections.abc import Awaitable, Callable, Coroutine
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from tenure.core import arguments
+from tenure.core.api.coordinator import AsyncBaseCoordinator
+from tenure.core.api.lease import AsyncLease, mark_if_interrupted
+from tenure.core.limits import WAIT_MAX_S
+from tenure.electors import context
+from tenure.electors.leadership.campaign import Campaign, Preference
+from tenure.electors.leadership.service import FunctionExited, ServiceTask
+from tenure.electors.observers import Listeners
+from tenure.electors.options import ElectionOptions, acquire_arguments
+from tenure.electors.reports.presence import UNPUBLISHED, Participation
+from tenure.electors.runs.cancellation import call_loop, hide_task, release_and_wait, release_in_background, until_done
+from tenure.electors.runs.run import ElectorRun
+from tenure.runtime import logs
+from tenure.runtime.errors import CoordinationError, UsageError
+
+log = logs.Logger(__name__)
+
+# The pause after an error doubles each time. An outage is no error, because ``acquire`` waits for its end.
+PAUSE_S: Final = 1.0
+ACQUIRE_PAUSE_MAX_S: Final = 8.0
+RESTART_PAUSE_MAX_S: Final = 30.0
+SLOW_STOP_S: Final = 5.0
+# Work that delays a step-down for this long is published as the election's last error.
+STUCK_S: Final = 15.0
+
+AsyncCallback = Callable[[AsyncLease], object]
+LeaderWork = Callable[[AsyncLease], Awaitable[object]]
+
+
+class LeadershipState(enum.Enum):
+    WAITING = enum.auto()
+    LEADING = enum.auto()
+    STOPPING = enum.auto()
+    PAUSED = enum.auto()
+    ENDED = enum.auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Role:
+    """How a process takes part in an election, and what it does in each term.
+
+    Attributes:
+        work: starts after ``on_elected``. It is cancelled when the term ends, and awaited before ``on_lost``. If it
+            ends by itself, so does the loop.
+        restarts: the work never ends the loop. If it raises, the process competes again after a pause. If it returns,
+            the term goes on, because otherwise every process would run it in turn.
+        published: list the election for operators, who can then ask for a step-down.
+    """
+
+    options: ElectionOptions
+    preference: Preference = field(default_factory=Preference)
+    listeners: Listeners | None = None
+    on_elected: AsyncCallback | None = None
+    work: LeaderWork | None = None
+    on_lost: AsyncCallback | None = None
+    restarts: bool = False
+    published: bool = True
+
+
+@dataclass(slots=True)
+class _Term:
+    """One period of leadership. ``over`` completes when it is time to stop."""
+
+    lease: AsyncLease
+    run: ElectorRun[None]
+    over: asyncio.Future[None]
+    working: asyncio.Task[None] | None = None
+    timers: tuple[asyncio.TimerHandle, ...] = ()
+
+    def unless_stopped(self, delay_s: float, call: Callable[..., object], *args: object) -> None:
+        """Make a call after ``delay_s``, unless the work and the callbacks have returned by then."""
+        self.timers += (self.over.get_loop().call_later(delay_s, call, *args),)
+
+    def end(self) -> None:
+        if not self.over.done():
+            self.over.set_result(None)
+
+    def abandon(self) -> None:
+        """Release the lease after the work, if the loop cannot wait because of Ctrl-C or a closed event loop."""
+        if self.working is None or self.over.get_loop().is_closed():
+            release_in_background(self.run, self.lease)
+        else:
+            self.working.add_done_callback(lambda _: release_in_background(self.run, self.lease))
+            self.working.cancel()
+
+
+class Leadership(ServiceTask):
+    """Competes for one lease name, and plays a ``Role`` whenever it holds the lease.
+
+    The constructor may run on any thread. It raises UsageError for an invalid name or node id, and any exception of a
+    ``node_id`` function.
+
+    Attributes:
+        obstacle: the error of the latest request for the lease.
+    """
+
+    def __init__(self, coordinator: AsyncBaseCoordinator, name: str, role: Role) -> None:
+        super().__init__(name)
+        arguments.name(name)
+        _request(role.options)
+        self.state = LeadershipState.WAITING
+        self.obstacle: Exception | None = None
+        self._coordinator = coordinator
+        self._role = role
+        self._observer = UNPUBLISHED
+        self._campaign = Campaign(coordinator, name, role.preference)
+        self._term: _Term | None = None
+        self._pause_s = 0.0
+        self._paused_until = float("-inf")
+        self._value: Any = None
+        self._error: BaseException | None = None
+        # Wakes the callers of ``wait``.
+        self._changed: asyncio.Future[None] | None = None
+
+    @property
+    def lease(self) -> AsyncLease | None:
+        """The lease while this process leads and has not been asked to stop. Thread-safe."""
+        term = self._term
+        return None if term is None or term.over.done() or term.lease.lost.is_set() else term.lease
+
+    async def wait(self, timeout: arguments.Seconds | None) -> bool:
+        """Wait until this process leads or never will, and return whether it does."""
+        loop = asyncio.get_running_loop()
+        until = None if timeout is None else loop.time() + arguments.limit_s(timeout, "timeout")
+        while self.lease is None and not self.closing and self.state is not LeadershipState.ENDED:
+            self._changed = self._changed or loop.create_future()
+            # Before Python 3.12, ``wait_for`` would swallow a cancellation that coincides with the result.
+            woken, _ = await asyncio.wait({self._changed}, timeout=until and max(0.0, until - loop.time()))
+            if not woken:
+                break
+        return self.lease is not None
+
+    def result(self) -> Any:
+        """Return the value, or raise the exception, of the work that ended the loop. Otherwise return None."""
+        if self._error is not None:
+            raise self._error
+        return self._value
+
+    async def _main(self) -> None:
+        role = self._role
+        if role.published:
+            self._observer = Participation(
+                self._coordinator, self.name, "latch", role.options, role.preference.strategy, self.step_down
+            )
+        try:
+            while self.state is not LeadershipState.ENDED:
+                match self.state, self._term:
+                    case LeadershipState.WAITING, None if not self.closing:
+                        self.state = await self._wait_for_lease()
+                    case LeadershipState.LEADING, _Term() as term:
+                        self.state = await self._lead(term)
+                    case LeadershipState.STOPPING, _Term() as term:
+                        self.state = await self._stop_and_release(term)
+                    case LeadershipState.PAUSED, None if not self.closing:
+                        self.state = await self._pause()
+                    case _:
+                        self.state = LeadershipState.ENDED
+                self._wake_waiters()
+        except Exception:
+            log.exception("latch.failed name=%s", self.name)
+        finally:
+            self.state = LeadershipState.ENDED
+            self._campaign.withdraw()
+            if self._term is not None:
+                self._term.abandon()
+                self._term = None
+            self._observer.leave(orderly=role.restarts)
+            self._wake_waiters()
+
+    # The states.
+
+    async def _wait_for_lease(self) -> LeadershipState:
+        run: ElectorRun[None] = ElectorRun(self.name, self._role.listeners, self._observer)
+        self.obstacle = None
+        try:
+            lease = await self._campaign.acquire(_request(self._role.options))
+        except Exception as error:
+            self.obstacle = error
+            if isinstance(error, UsageError):
+                # The coordinator is closed or an option is invalid, so retrying would not help.
+                log.warning("latch.ended name=%s error=%s", self.name, error)
+                return LeadershipState.ENDED
+            run.acquire_failed(error)
+            pause_s = self._plan_pause(ACQUIRE_PAUSE_MAX_S)
+            unexpected = None if isinstance(error, CoordinationError) else error
+            log.warning("latch.retry name=%s in_s=%g error=%s", self.name, pause_s, error, exc_info=unexpected)
+            return LeadershipState.PAUSED
+        if lease is None:
+            return LeadershipState.WAITING
+        run.granted(lease)
+        if self.closing or not run.may_begin():
+            await self._release(run, lease)
+            return LeadershipState.WAITING
+        self._term = _Term(lease, run, asyncio.get_running_loop().create_future())
+        return LeadershipState.LEADING
+
+    async def _lead(self, term: _Term) -> LeadershipState:
+        loop = asyncio.get_running_loop()
+        disarm = term.lease.lost.on_set(lambda: call_loop(loop, term.end))
+        giving_way = _child(self._give_way(term))
+        context.push(term.lease)
+        await self._call(self._role.on_elected, term)
+        if self._role.work is not None and self.lease is not None:
+            term.working = _child(self._work(self._role.work, term))
+        try:
+            await term.over
+            term.run.completed(None)
+        except asyncio.CancelledError:
+            self.stop()
+        disarm()
+        giving_way.cancel()
+        return LeadershipState.STOPPING
+
+    async def _stop_and_release(self, term: _Term) -> LeadershipState:
+        if term.working is not None:
+            term.working.cancel()
+            await self._join(term.working)
+        await self._call(self._role.on_lost, term)
+        context.remove(term.lease)
+        for timer in term.timers:
+            timer.cancel()
+        self._term = None
+        await self._release(term.run, term.lease)
+        if term.run.error is None or not self._role.restarts:
+            return LeadershipState.WAITING
+        pause_s = self._plan_pause(RESTART_PAUSE_MAX_S)
+        log.error("leader.work_failed name=%s again_in_s=%g", self.name, pause_s, exc_info=term.run.error)
+        return LeadershipState.PAUSED
+
+    async def _pause(self) -> LeadershipState:
+        await asyncio.sleep(self._pause_s)
+        return LeadershipState.WAITING
+
+    # What ends a term, apart from the loss of its lease.
+
+    def _interrupt(self, task: asyncio.Task[None]) -> None:
+        self._campaign.withdraw()
+        self._wake_waiters()
+        if self._term is not None:
+            self._ask_to_stop(self._term)
+        else:
+            task.cancel()
+
+    def step_down(self, token: int, aside_s: float) -> None:
+        """Give up the lease with this token at an operator's request. See ``Campaign.stand_aside``."""
+        if self._term is not None and self._term.lease.token == token:
+            self._campaign.stand_aside(aside_s)
+            self._step_down(self._term, "requested")
+
+    async def _give_way(self, term: _Term) -> None:
+        if await self._campaign.preempted(term.lease):
+            self._step_down(term, "preempted")
+
+    def _step_down(self, term: _Term, reason: str) -> None:
+        if self.lease is not None:
+            log.info("latch.stepping_down name=%s token=%d reason=%s", self.name, term.lease.token, reason)
+            self._ask_to_stop(term)
+            stuck = TimeoutError("the work does not stop for a step-down; it must check is_leader or its stop event")
+            term.unless_stopped(STUCK_S, self._observer.raised, stuck)
+
+    def _ask_to_stop(self, term: _Term) -> None:
+        term.end()
+        term.unless_stopped(SLOW_STOP_S, _warn_of_delay, self.name)
+
+    async def _work(self, work: LeaderWork, term: _Term) -> None:
+        try:
+            value = await work(term.lease)
+        except GeneratorExit:
+            raise
+        except BaseException as error:
+            mark_if_interrupted(error, term.lease)
+            if self.lease is not None:
+                self._work_failed(term, error)
+            elif not isinstance(error, asyncio.CancelledError):
+                log.warning("latch.work_interrupted name=%s token=%d error=%r", self.name, term.lease.token, error)
+            if isinstance(error, (KeyboardInterrupt, SystemExit)):
+                raise
+        else:
+            if self.lease is not None and not self._role.restarts:
+                self._value = value
+                self.stop()
+
+    def _work_failed(self, term: _Term, error: BaseException) -> None:
+        if self._role.restarts:
+            self._campaign.withdraw()
+            term.end()
+        else:
+            error = self._error = error.error if isinstance(error, FunctionExited) else error
+            self.stop()
+        is_cancelled = isinstance(error, asyncio.CancelledError)
+        term.run.failed(RuntimeError("the work was cancelled, but not by tenure") if is_cancelled else error)
+
+    # A cancellation of the loop's own task, as at the end of ``asyncio.run``, closes it in good order.
+
+    async def _call(self, callback: AsyncCallback | None, term: _Term) -> None:
+        if callback is None:
+            return
+        task = _child(_awaited(callback, term.lease))
+        interrupted = await self._join(task)
+        try:
+            task.result()
+        except BaseException as error:
+            if isinstance(error, Exception) or not interrupted:
+                log.exception("latch.callback_failed name=%s token=%d", self.name, term.lease.token)
+                term.run.callback_raised(error)
+            else:
+                mark_if_interrupted(error, term.lease)
+
+    async def _join(self, task: asyncio.Task[None]) -> bool:
+        if interrupted := await until_done(task) is not None:
+            self.stop()
+        return interrupted
+
+    async def _release(self, run: ElectorRun[None], lease: AsyncLease) -> None:
+        await release_and_wait(run, lease)
+        if run.interruption is not None:
+            self.stop()
+
+    def _plan_pause(self, most_s: float) -> float:
+        now = asyncio.get_running_loop().time()
+        has_recovered = now - self._paused_until > RESTART_PAUSE_MAX_S
+        self._pause_s = PAUSE_S if has_recovered else min(2 * self._pause_s, most_s)
+        self._paused_until = now + self._pause_s
+        return self._pause_s
+
+    def _wake_waiters(self) -> None:
+        if self._changed is not None and not self._changed.get_loop().is_closed():
+            self._changed.set_result(None)
+            self._changed = None
+
+
+def _request(options: ElectionOptions) -> dict[str, Any]:
+    """Return the keyword arguments of one ``acquire``."""
+    try:
+        node_id = options.node_id() if callable(options.node_id) else options.node_id
+    except SystemExit as error:
+        hint = "it must return a node id or raise a subclass of Exception"
+        raise UsageError("your node_id function raised SystemExit", hint) from error
+    if node_id is not None:
+        arguments.node_id(node_id)
+    return {**acquire_arguments(options), "node_id": node_id, "wait_time": WAIT_MAX_S, "auto_extend": True}
+
+
+def _child(work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    task = asyncio.get_running_loop().create_task(work)
+    hide_task(task)
+    return task
+
+
+async def _awaited(callback: AsyncCallback, lease: AsyncLease) -> None:
+    if inspect.isawaitable(result := callback(lease)):
+        await result
+
+
+def _warn_of_delay(name: str) -> None:
+    log.warning(
+        "latch.stop_delayed name=%s hint=the lease is kept until your function or callback returns; "
+        "check latch.is_leader or its stop event, because closing and stepping down do not set lease.lost",
+        name,
+    )

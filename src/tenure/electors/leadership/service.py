@@ -1,0 +1,224 @@
+"""The life cycle of a long-running task, and the two bridges that its blocking forms need.
+
+``BlockingService`` runs the task on the background loop, and ``on_thread`` calls the application back from there.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import threading
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Future
+from typing import Any, Final, Generic, TypeVar
+
+from tenure.core.api.lease import AsyncLease
+from tenure.electors import context
+from tenure.electors.runs.background import background
+from tenure.runtime.errors import UsageError
+from tenure.runtime.forks import exit_forked_child, this_process
+from tenure.runtime.io_thread import on_io_thread, threads_stopped
+from tenure.runtime.thread_pool import ThreadPool, run_in_pool
+
+T = TypeVar("T")
+S = TypeVar("S", bound="ServiceTask")
+
+# The services that are waiting for the current code, which therefore must not wait for them.
+_callers: Final[contextvars.ContextVar[tuple[ServiceTask, ...]]] = contextvars.ContextVar("tenure_services", default=())
+# The same for a thread of ``on_thread``, whose function may switch to another context.
+_thread: Final = threading.local()
+
+
+class ServiceTask(ABC):
+    """A task that runs until it is stopped. Call the methods on its event loop.
+
+    Attributes:
+        closing: whether ``stop`` was called.
+    """
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.closing = False
+        self.task: asyncio.Task[None] | None = None
+
+    @abstractmethod
+    async def _main(self) -> None:
+        """Do the service's work. This must not raise an ``Exception``."""
+
+    @abstractmethod
+    def _interrupt(self, task: asyncio.Task[None]) -> None:
+        """Make ``_main`` return soon. Called at most once."""
+
+    def start(self) -> None:
+        inner = contextvars.copy_context()
+        inner.run(_callers.set, (*_callers.get(), self))
+        self.task = inner.run(asyncio.get_running_loop().create_task, self._main(), name=f"tenure {self.name}")
+
+    def stop(self) -> None:
+        """Begin to close, without waiting."""
+        if not self.closing:
+            self.closing = True
+            if self.task is not None:
+                self._interrupt(self.task)
+
+    def runs_caller(self) -> bool:
+        """Return whether the calling code was started by this service. Thread-safe."""
+        return self in _callers.get() or self in getattr(_thread, "callers", ())
+
+    async def ended(self) -> None:
+        if self.task is not None and not self.task.done():
+            await asyncio.wait({self.task})
+
+    async def close(self) -> None:
+        """Stop, and wait for the end unless that would deadlock."""
+        self.stop()
+        if not self.runs_caller():
+            await self.ended()
+
+    async def run(self) -> None:
+        """Start, and wait for the end. If this is cancelled, close first."""
+        self.start()
+        try:
+            await self.ended()
+        finally:
+            await self.close()
+
+
+class ServiceOwner(Generic[S]):
+    """A public object that starts at most one ``ServiceTask``. Error messages call it ``_noun``."""
+
+    _noun: str
+    _service: S | None = None
+    _closed = False
+
+    @property
+    def started(self) -> bool:
+        """Whether it has been started."""
+        return self._service is not None
+
+    @property
+    def closed(self) -> bool:
+        """Whether it has been closed."""
+        return self._closed or (self._service is not None and self._service.closing)
+
+    def _check_new(self) -> None:
+        if self.started or self.closed:
+            raise UsageError(f"this {self._noun} has already been started or closed", f"create a new {self._noun}")
+
+    def _own(self, service: S) -> S:
+        self._check_new()
+        self._service = service
+        return service
+
+
+class AsyncService(ServiceOwner[S]):
+    """Runs its service on the application's event loop."""
+
+    async def close(self) -> None:
+        """Stop the work, and release its leases once it has finished. Closing twice is harmless.
+
+        This waits for the release, unless it is called from the work, a callback, or a task that they started.
+        Cancelling the wait does not stop the closing.
+        """
+        self._closed = True
+        if self._service is not None:
+            await self._service.close()
+
+    async def _exit(self, error: BaseException | None) -> None:
+        if isinstance(error, GeneratorExit) and self._service is not None:
+            # A coroutine that is being closed must not await.
+            self._service.stop()
+        else:
+            await self.close()
+
+
+class BlockingService(ServiceOwner[S]):
+    """Runs its service on the background loop, and closes it at interpreter exit."""
+
+    _started_in: object = None
+
+    def _start(self, service: S) -> None:
+        async def start() -> None:
+            # Another thread may have called ``close`` before there was a service to stop.
+            if self._closed:
+                service.stop()
+            service.start()
+            assert service.task is not None
+            background().closers[service] = service.close
+            service.task.add_done_callback(lambda _: background().closers.pop(service))
+
+        self._own(service)
+        try:
+            self._started_in = this_process()
+            background().wait(start())
+        except BaseException:
+            # After Ctrl-C, the service may have started anyway.
+            self._service = None
+            background().call(service.stop)
+            raise
+
+    def close(self, *, wait: bool = True) -> None:
+        """Stop the work, and release its leases once it has returned. Closing twice is harmless.
+
+        In a forked child this does not affect the parent.
+
+        Args:
+            wait: wait for the release. It is ignored in the work, in a callback and on an I/O thread, where waiting
+                would deadlock.
+        """
+        self._closed = True
+        service = self._service
+        if service is not None and this_process() is self._started_in and not threads_stopped():
+            background().call(service.stop)
+            if wait and not service.runs_caller() and not on_io_thread():
+                background().wait(service.ended())
+
+    def _wait(self, work: Coroutine[Any, Any, T]) -> T:
+        if this_process() is not self._started_in:
+            work.close()
+            raise UsageError(
+                f"this {self._noun} was started in the parent of this process", f"start a {self._noun} after the fork"
+            )
+        return background().wait(work)
+
+
+class FunctionExited(RuntimeError):
+    """Stands in for an exception, such as SystemExit, that must not pass through an event loop."""
+
+    def __init__(self, error: BaseException) -> None:
+        super().__init__(f"the function raised {type(error).__name__}")
+        self.error = error
+
+
+async def on_thread(
+    function: Callable[[], T],
+    lease: AsyncLease | None = None,
+    *,
+    pool: ThreadPool | None = None,
+    on_cancel: Callable[[], object] | None = None,
+) -> T:
+    """Call a blocking function under ``lease``, and return its result or raise its exception.
+
+    A function that has started cannot be cancelled, so a cancellation only calls ``on_cancel``, and the caller must
+    check afterwards whether to go on. Raises RuntimeError if no thread could be started.
+    """
+    inner = contextvars.copy_context()
+    if lease is not None:
+        inner = inner.run(context.under_blocking_lease, lease)
+    done: Future[T] = Future()
+
+    def call() -> None:
+        _thread.callers = inner.get(_callers, ())
+        try:
+            with exit_forked_child():
+                done.set_result(inner.run(function))
+        except BaseException as error:
+            done.set_exception(error)
+        del _thread.callers
+
+    await run_in_pool(pool or background().latches, call, on_cancel)
+    error = done.exception()
+    if isinstance(error, StopIteration) or not isinstance(error, Exception | None):
+        raise FunctionExited(error) from error
+    return done.result()
