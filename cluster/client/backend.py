@@ -9,30 +9,24 @@ from typing import Any, Final, TypeVar
 from tenure.cluster.client import index_requests, operations, record_requests
 from tenure.cluster.client.acquire import AcquireRequest
 from tenure.cluster.client.census import Census
-from tenure.cluster.client.election.candidacy import KeepCandidateRequest, register
-from tenure.cluster.client.election.candidates import encoded, read_candidate_poll
-from tenure.cluster.client.election.elected_acquire import ElectedAcquire
-from tenure.cluster.client.election.registrations import Registrations
 from tenure.cluster.client.facts import CensusCall, facts_of, group_facts
 from tenure.cluster.client.group_info import GroupInfoCache
 from tenure.cluster.client.lease_history import HistoryListing
 from tenure.cluster.client.lease_requests import ExtendRequest, ReleaseRequest, VerifyRequest
 from tenure.cluster.client.link.connector import Connector
 from tenure.cluster.client.link.dispatcher import Dispatcher, LinkListener
-from tenure.cluster.client.operations import Operation, nothing
+from tenure.cluster.client.operations import Operation
 from tenure.cluster.client.record_watch import RecordFeed, RecordListing
 from tenure.cluster.client.renewal import Sessions
 from tenure.cluster.client.replies import Reply
-from tenure.cluster.client.watch_requests import lease_events
+from tenure.cluster.client.watch_requests import LeaseChange, lease_events
 from tenure.cluster.client.witness import Witness
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Env, Hello
-from tenure.cluster.protocol.codes import Op, Push
-from tenure.cluster.protocol.operations import ID_BYTES
+from tenure.cluster.protocol.codes import Push
 from tenure.core import arguments
 from tenure.core.arguments import AcquireSpec
 from tenure.core.backend import TIMEOUT_S, Backend, EventPage, Grants, Loss, Page, Subscriber, Wait, Write
-from tenure.core.candidates import Candidacy, CandidateInfo, Candidates, Strategy
 from tenure.core.facts import BackendFacts
 from tenure.core.group_admin import GroupAdmin
 from tenure.core.held_leases import HeldLeases
@@ -60,7 +54,7 @@ from tenure.runtime.processes import can_monitor, own_mark
 T = TypeVar("T")
 
 PROMISES: Final = Promises(
-    "raft", fair_queue=True, global_order=True, acquire_all=True, watches=True, candidates=True,
+    "raft", fair_queue=True, global_order=True, acquire_all=True, watches=True,
     raft_group=True, loss="noticed", wakes="push",
 )  # fmt: skip
 
@@ -161,13 +155,12 @@ class RaftBackend(Backend):
         held = _RaftLeases(dispatcher)
         self.group = _RaftAdmin(dispatcher)
         self.sessions = Sessions(dispatcher, held)
-        self.registrations = Registrations(dispatcher)
         self.witness = Witness(env, dispatcher)
         self._group_info = GroupInfoCache(dispatcher)
         self._wakes = index_requests.WakeListener(dispatcher)
         dispatcher.held = held.leases
         dispatcher.subscribers = self._wakes.subscribers
-        dispatcher.listeners = (self.sessions, held, self.registrations, self._group_info, self._wakes)
+        dispatcher.listeners = (self.sessions, held, self._group_info, self._wakes)
         if monitors_processes:
             # Create the marker that lets other processes detect this process's exit. Do so even if none is watching
             # yet, because child processes that are started in the meantime must inherit it.
@@ -262,6 +255,9 @@ class RaftBackend(Backend):
     def events(self, prefix: bytes, after: int, extended: bool) -> Call[EventPage]:
         return lease_events(self.dispatcher, prefix, after, extended)
 
+    def lease_changed(self, name: bytes, after: int | None, until: float) -> Call[int | None]:
+        return LeaseChange(self.dispatcher, name, after, until)
+
     def record_feed(self, prefix: bytes) -> RecordFeed:
         return RecordFeed(self.dispatcher, prefix)
 
@@ -271,36 +267,6 @@ class RaftBackend(Backend):
         while not listing.done:
             listing.take(await wait(self.request(listing.next_page(), timeout_s)))
         return listing.finish(await wait(self.request(listing.holders(), timeout_s)))
-
-    # Registering and listing election candidates.
-
-    def register_candidate(
-        self, name: bytes, info: CandidateInfo, ttl_ms: int, only_if_absent: bool, timeout_s: float
-    ) -> Call[bool]:
-        # Do not use ``new_id`` here, because its ids start with part of this client's secret id, and every client can
-        # read this value.
-        unique = (self.dispatcher.entropy(ID_BYTES),) if only_if_absent else ()
-        return self.request(register(name, encoded(info, *unique), ttl_ms, only_if_absent=only_if_absent), timeout_s)
-
-    def unregister_candidate(self, name: bytes, node_id: bytes, timeout_s: float) -> Call[None]:
-        frame = (int(Op.CANDIDATE_UNREGISTER), name, node_id)
-        return self.request(
-            Operation(f"unregister a candidate for {name.decode()!r}", frame, nothing, changes=True), timeout_s
-        )
-
-    def keep_candidate(self, name: bytes, info: CandidateInfo, ttl_ms: int, timeout_s: float) -> Call[Candidacy]:
-        return KeepCandidateRequest(self.dispatcher, self.registrations, name, encoded(info), ttl_ms, timeout_s)
-
-    def candidates(self, name: bytes, timeout_s: float) -> Call[Candidates]:
-        shown = name.decode()
-        frame = (int(Op.CANDIDATES), name)
-        return self.request(
-            Operation(f"candidates for {shown!r}", frame, lambda reply: read_candidate_poll(shown, reply).view),
-            timeout_s,
-        )
-
-    def election(self, spec: AcquireSpec, strategy: Strategy, claim_ms: int, timeout_s: float) -> ElectedAcquire:
-        return ElectedAcquire(self.sessions, self.registrations, spec, strategy, claim_ms, timeout_s)
 
     # Health.
 

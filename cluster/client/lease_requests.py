@@ -14,6 +14,7 @@ from tenure.cluster.client.replies import Reply
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.core.held_leases import HeldLeases
 from tenure.core.lease_state import RENEW_AT, LeaseSession, LeaseState, local_deadline
+from tenure.core.limits import is_listed
 from tenure.core.values import Extended, NotHeld, Outcome, Unknown
 from tenure.runtime import logs
 from tenure.runtime.errors import LossReason, closing_error, lost_error
@@ -290,7 +291,7 @@ class ReleaseRequest(CallerRequest):
         # If an earlier reply was lost, NOT_HELD may mean that the earlier attempt released the lease. Assume so if the
         # lease has not reached its deadline, because the only other cause would be a forced revocation.
         ours = status == Status.OK or (self.unknown and self._dispatcher.clock() < self._until)
-        if logger.isEnabledFor(logging.INFO):
+        if logger.isEnabledFor(logging.INFO) and is_listed(lease.shown):
             logger.info("lease.released name=%s token=%d ours=%s", lease.shown, lease.token, ours)
         self.finish(ours)
 

@@ -76,7 +76,9 @@ class Row:
 
     def leader(self, wall_s: float) -> LeaderInfo:
         acquired = datetime.fromtimestamp(wall_s, timezone.utc) - timedelta(milliseconds=self.age_ms)
-        return LeaderInfo(self.node_id, self.token, self.slot, acquired, self.remaining_ms / 1000)
+        return LeaderInfo(
+            self.node_id, self.token, self.slot, acquired, self.remaining_ms / 1000, read_metadata(self.metadata)
+        )
 
     def info(self, waiters: int = 0, waiting: tuple[str, ...] = ()) -> LeaseInfo:
         return LeaseInfo(

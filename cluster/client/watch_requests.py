@@ -13,8 +13,11 @@ from tenure.cluster.client.lease_requests import CancelRequest
 from tenure.cluster.client.link.dispatcher import Dispatcher
 from tenure.cluster.client.link.request import Request, RequestState
 from tenure.cluster.client.replies import Reply
-from tenure.cluster.client.watch_events import read_page
+from tenure.cluster.client.watch_events import position, read_page
 from tenure.cluster.protocol.codes import Op, Status
+from tenure.core.backend import EventPage
+from tenure.core.pause import TimedPause
+from tenure.core.values import WatchGap
 from tenure.runtime.errors import closing_error
 
 # A watch never times out, but every request needs a deadline. The deadline is extended by this many seconds whenever it
@@ -93,3 +96,51 @@ def lease_events(dispatcher: Dispatcher, prefix: bytes, after: int, extended: bo
     watch_id = dispatcher.new_id()
     frame = (int(Op.WATCH), watch_id, prefix, after, extended)
     return WatchRequest(dispatcher, watch_id, frame, lambda reply: read_page(reply, after))
+
+
+class LeaseChange(TimedPause):
+    """Implements ``Backend.lease_changed``. The result is the sequence number of the last event that it saw."""
+
+    reads = False
+    _watch: WatchRequest | None = None
+
+    def __init__(self, dispatcher: Dispatcher, name: bytes, after: int | None, until: float) -> None:
+        super().__init__(dispatcher, until)
+        self._dispatcher = dispatcher
+        self._name = name
+        self._result = after
+
+    def begin(self) -> None:
+        super().begin()
+        if self.waiter is not None:
+            self._start_watch()
+
+    def _start_watch(self) -> None:
+        if self._result is None:
+            # Anything may have happened before the first call, which is what a gap says.
+            watch_id = self._dispatcher.new_id()
+            frame = (int(Op.WATCH), watch_id, b"", None, False)
+            watch = WatchRequest(self._dispatcher, watch_id, frame, lambda reply: ([WatchGap(0, 0)], position(reply)))
+        else:
+            watch = lease_events(self._dispatcher, self._name, self._result, False)
+        self._watch = watch
+        watch.waiter = self
+        watch.begin()
+
+    def finish(self, page: EventPage | None, error: BaseException | None = None) -> bool:
+        """Handle a page of events from the watch. If the watch failed, only the timer ends the sleep."""
+        self._watch = None
+        if self.waiter is None or page is None:
+            return False
+        items, self._result = page
+        # The watch matches by prefix, so it also reports events for other names.
+        if any(isinstance(each, WatchGap) or each.name == self._name.decode() for each in items):
+            self._end()
+        else:
+            self._start_watch()
+        return True
+
+    def give_up(self) -> None:
+        super().give_up()
+        if self._watch is not None:
+            self._watch.give_up()

@@ -180,8 +180,6 @@ def _is_supported(item: pytest.Item, kind: str, form: str) -> bool:
     if form in ("future", "thread") and "leading" in item.name:
         return False  # These electors have no ``leading`` of their own.
     needs = {promise for mark in item.iter_markers("needs") for promise in mark.args}
-    if form in STRATEGIC_FORMS:
-        needs.add("candidates")
     if kind == "plain":
         return item.path.name != "test_index.py" and all(getattr(PlainBackend.promises, promise) for promise in needs)
     # A store that notifies its waiters serves them in order unless one dies, so it passes the ``fair_queue`` tests.

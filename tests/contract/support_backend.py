@@ -21,6 +21,7 @@ from tenure.core.facts import BackendFacts
 from tenure.core.held_leases import HeldLeases
 from tenure.core.index import Indexed, Taken, Want
 from tenure.core.lease_state import LeaseState, local_deadline
+from tenure.core.pause import TimedPause
 from tenure.core.promises import Promises, unsupported
 from tenure.core.values import Extended, LeaderGroupState, LeaderInfo, LeaseInfo, NotHeld, Outcome, Record
 from tenure.runtime.call_loop import CallLoop
@@ -172,7 +173,14 @@ class PlainBackend(Backend):
         def read_state() -> LeaderGroupState:
             now = datetime.now(timezone.utc)
             leaders = tuple(
-                LeaderInfo(each.node_id, each.token, each.slot, now - timedelta(seconds=each.age), each.expires_in)
+                LeaderInfo(
+                    each.node_id,
+                    each.token,
+                    each.slot,
+                    now - timedelta(seconds=each.age),
+                    each.expires_in,
+                    each.metadata,
+                )
                 for each in self._infos(name)
             )
             limit = min((slot.spec.max_leaders for slot in self._slots[name].values()), default=None)
@@ -180,6 +188,9 @@ class PlainBackend(Backend):
             return LeaderGroupState(name.decode(), name.decode(), limit, len(leaders), free, leaders, 0)
 
         return Step(self.loop, read_state)
+
+    def lease_changed(self, name: bytes, after: int | None, until: float) -> TimedPause:
+        return TimedPause(self.loop, min(until, self.loop.clock() + 0.05))
 
     def leases(self, prefix: bytes, cursor: Any, timeout_s: float) -> Step:
         names = sorted(name for name in list(self._slots) if name.startswith(prefix))

@@ -16,10 +16,12 @@ import pytest
 
 import tenure
 import tenure.types
+from tenure.core.limits import is_listed
 from tests.contract.conftest import FORMS, STRATEGIC_FORMS
 from tests.contract.support_forms import TIMEOUT_S, Call, Form, Work
 from tests.contract.support_leaks import LeakCheck, batches
 from tests.core.test_interrupts import interrupted_at
+from tests.strategic.support import candidates_of
 from tests.support import eventually
 
 # A blocking run executes at least this many bytecode instructions inside tenure.
@@ -64,7 +66,7 @@ def interrupt(when: Callable[[], object]) -> threading.Thread:
 def waits(form: Form, coordinator: Any, name: str) -> bool:
     """Return whether one client is waiting for the lease, either in the queue or as a candidate."""
     state: tenure.types.LeaderState = coordinator.state(name)
-    return state.waiters == 1 if form.queues else len(coordinator.candidates(name)) == 1
+    return state.waiters == 1 if form.queues else len(candidates_of(coordinator, name)) == 1
 
 
 def cancelled_while_waiting(form: Form, coordinator: Any, names: list[str]) -> None:
@@ -104,18 +106,13 @@ class GrantHook:
         return self
 
     async def acquire(self, name: str, **options: Any) -> Any:
-        return await self._acquire_then_cancel("acquire", name, options)
-
-    async def acquire_elected(self, name: str, **options: Any) -> Any:
-        return await self._acquire_then_cancel("acquire_elected", name, options)
-
-    async def _acquire_then_cancel(self, operation: str, name: str, options: dict[str, Any]) -> Any:
-        lease = await getattr(self._coordinator.aio, operation)(name, **options)
-        self._call()
+        lease = await self._coordinator.aio.acquire(name, **options)
+        if is_listed(name):
+            self._call()
         return lease
 
-    async def keep_candidate(self, *args: Any) -> Any:
-        return await self._coordinator.aio.keep_candidate(*args)
+    def _requests(self, about: str) -> Any:
+        return self._coordinator.aio._requests(about)
 
 
 def cancel_run(form: Form, calls: list[Call], started: threading.Event) -> None:

@@ -22,8 +22,9 @@ from tenure.core.values import LeasePeriod, Outcome
 from tenure.electors.leadership.campaign import BACKOFF_MAX, backoff
 from tenure.electors.runs.background import background
 from tenure.runtime import logs
-from tenure.strategic import CandidateInfo, RandomStrategy, RankedStrategy, WeightedRandomStrategy
+from tenure.strategic import RandomStrategy, RankedStrategy, WeightedRandomStrategy
 from tenure.testing import FakeCoordinator
+from tests.strategic.support import candidates_of, dead_candidate, standing
 from tests.support import eventually
 
 pytestmark = pytest.mark.quick
@@ -52,7 +53,7 @@ class Election:
         return latch
 
     def candidates(self) -> list[str]:
-        return [info.node_id for info in self.coordinator.candidates(NAME)]
+        return [info.node_id for info in candidates_of(self.coordinator, NAME)]
 
     def terms(self) -> list[str]:
         return [period.node_id for period in reversed(self.coordinator.lease_history(NAME))]
@@ -178,7 +179,7 @@ def test_only_the_worst_leader_of_a_group_steps_down(election: Election) -> None
 
 def test_dead_candidate_does_not_preempt(election: Election) -> None:
     assert election.start(2).wait(20)
-    election.coordinator.register_candidate(NAME, CandidateInfo("dead", rank=1), 600)
+    dead_candidate(election.coordinator, NAME, "dead", rank=1)
     election.pass_time(3 * AFTER_S)
     assert election.terms() == ["rank2"]
 
@@ -187,7 +188,7 @@ def test_restarts_under_one_node_id_do_not_add_up(election: Election) -> None:
     assert election.start(2).wait(20)
     for _ in range(4):
         # A crashed process leaves its registration behind, and its successor starts before that expires.
-        election.coordinator.register_candidate(NAME, CandidateInfo("rank1", rank=1), 600)
+        dead_candidate(election.coordinator, NAME, "rank1", rank=1)
         election.pass_time(AFTER_S // 2)
         latch = election.start(1)
         election.pass_time(AFTER_S - 5)
@@ -291,7 +292,7 @@ def test_latch_stays_aside_while_its_successor_holds_the_lease_without_being_a_c
 def test_step_down_for_a_standby_that_never_claims_neither_stalls_nor_flaps(election: Election) -> None:
     best = election.start(1)
     assert best.wait(20)
-    with election.coordinator.keep_candidate(NAME, CandidateInfo("hung", rank=2), 3):
+    with standing(election.coordinator, NAME, "hung", rank=2, ttl=3):
         step_down(best, 10_000)
         election.seconds_until(lambda: len(election.terms()) == 2, 200)
         election.pass_time(30)
@@ -337,19 +338,13 @@ def test_invalid_combination_is_refused(tenure_fake: FakeCoordinator, kind: Any,
 def test_granted_leases_follow_the_weights(tenure_fake: FakeCoordinator, max_leaders: int, shares: Any) -> None:
     """The shares for two slots are those of drawing twice without replacement."""
     rounds, weights, wins = 600, {"a": 1, "b": 2, "c": 3}, Counter[str]()
-    for node_id, weight in weights.items():
-        tenure_fake.register_candidate(NAME, CandidateInfo(node_id, weight))
+    electors = [
+        standing(tenure_fake, NAME, node_id, weight=weight, max_leaders=max_leaders, strategy=WeightedRandomStrategy())
+        for node_id, weight in weights.items()
+    ]
     for _ in range(rounds):
-        leases: list[tenure.Lease] = []
-        for node_id in itertools.cycle(weights):
-            lease = tenure_fake.acquire_elected(
-                NAME, WeightedRandomStrategy(), max_leaders=max_leaders, node_id=node_id
-            )
-            leases += [lease] if lease else []
-            if len(leases) == max_leaders:
-                break
-        wins.update(lease.node_id for lease in leases)
-        for lease in leases:
-            lease.release(Outcome.COMPLETED)
+        with contextlib.ExitStack() as terms:
+            leases = (terms.enter_context(each.leading(NAME, optional=True)) for each in itertools.cycle(electors))
+            wins.update(lease.node_id for lease in itertools.islice(filter(None, leases), max_leaders))
     for node_id, share in zip(weights, shares, strict=True):
         assert abs(wins[node_id] - rounds * share) < 5 * math.sqrt(rounds * share * (1 - share)), wins

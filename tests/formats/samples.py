@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any
 
 from tenure.cluster._table import LeaseTable
-from tenure.cluster.client.election.candidates import encoded
 from tenure.cluster.group.messages import GroupView, Offer
 from tenure.cluster.local import LocalNode
 from tenure.cluster.net.handshake import AcceptorHandshake, DialerHandshake
@@ -28,8 +27,9 @@ from tenure.cluster.recovery import backup
 from tenure.cluster.storage import journal_format, open_storage
 from tenure.core import arguments
 from tenure.core import limits as argument_limits
-from tenure.core.candidates import CandidateInfo
+from tenure.core.arguments import metadata
 from tenure.core.values import Outcome
+from tenure.electors.candidates.roster import ENTRIES, CandidateEntry
 from tenure.recipes.migration import record_key, record_value
 from tests.cluster.net.test_handshake import shake
 from tests.cluster.server.test_retries import Client, turns
@@ -156,7 +156,7 @@ def own_records() -> Samples:
     yield "keys", [record_key("job")]
     yield "completion of once", record_value("host:1")
     yield "metadata", arguments.metadata({"a": [1, "é"]})
-    yield "candidate", encoded(CandidateInfo("host:1", 2.0, 3, {"a": 1}), ID).info
+    yield "candidate", metadata(ENTRIES.dump(CandidateEntry(30.0, 2.0, 3, {"a": 1}, 1.5, 4, 5, 2.5, 3.5, 6, 7, (8,))))
 
 
 async def replies(env: FixedEnv) -> dict[str, Any]:

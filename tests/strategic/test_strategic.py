@@ -18,6 +18,7 @@ from tenure import Elected, ElectionOptions, Skipped, UsageError
 from tenure.observe.history import History, MemorySink
 from tenure.strategic import RankedStrategy
 from tenure.strategic import elector as strategic_elector
+from tests.strategic.support import candidate_ids, candidates_of
 from tests.support import eventually
 from tests.support.real_time import patient_holder_lookup as patient_holder_lookup
 
@@ -57,10 +58,6 @@ class Form:
 @pytest.fixture(params=FORMS)
 def form(request: pytest.FixtureRequest, coordinator: tenure.Coordinator) -> Form:
     return Form(request.param, coordinator)
-
-
-def candidate_ids(coordinator: tenure.Coordinator, name: str) -> list[str]:
-    return [info.node_id for info in coordinator.candidates(name)]
 
 
 def test_elector_is_candidate_from_first_run_until_closed(form: Form, coordinator: tenure.Coordinator) -> None:
@@ -117,7 +114,7 @@ def test_name_stays_registered_for_at_least_wait_time(
 def test_candidate_has_electors_weight_rank_and_metadata(form: Form, coordinator: tenure.Coordinator) -> None:
     elector = form.elector(None, weight=2.5, rank=3, metadata={"zone": "eu"}, ttl=60)
     form.call(elector.stand, "job")
-    (info,) = coordinator.candidates("job")
+    (info,) = candidates_of(coordinator, "job")
     assert (info.node_id, info.weight, info.rank, info.metadata) == (coordinator.node_id, 2.5, 3, {"zone": "eu"})
     elector.close()
 
@@ -127,7 +124,7 @@ def test_candidate_and_lease_report_worker_version(coordinator: tenure.Coordinat
     with tenure.StrategicLeaderElector(coordinator, options, metadata={"zone": "eu"}) as elector:
         with elector.leading("job"):
             assert [lease.worker_version for lease in coordinator.leases()] == ["1.4.2"]
-        (info,) = coordinator.candidates("job")
+        (info,) = candidates_of(coordinator, "job")
         assert (info.worker_version, info.metadata["zone"]) == ("1.4.2", "eu")
 
 
@@ -173,7 +170,7 @@ def test_successes_and_failures_are_counted(form: Form, coordinator: tenure.Coor
     elector = form.elector("a")
     for work in (lambda: 1, broken, lambda: 2):
         form.run(elector, "job", work)
-    (info,) = coordinator.candidates("job")
+    (info,) = candidates_of(coordinator, "job")
     assert (info.success_count, info.failure_count) == (2, 1)
     elector.close()
 

@@ -5,8 +5,10 @@ Only one candidate leads at a time even if their strategies disagree, and a kill
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -16,10 +18,13 @@ import pytest
 import tenure
 import tenure.strategic
 from tests.strategic.program_candidate import CLAIM_TIMEOUT_S
+from tests.strategic.support import candidate_ids, candidates_of
 from tests.support import eventually
 from tests.support.nodes import free_ports
 
 ROUNDS = 60
+# A witness would withdraw a killed candidate at once.
+NO_WITNESS = {**os.environ, "TENURE_WITNESS": "0"}
 
 
 class Node(NamedTuple):
@@ -44,7 +49,7 @@ class Candidate:
         with self._stdout_path.open("wb") as stdout, self._stderr_path.open("wb") as stderr:
             arguments = [node.address, name, node_id, str(rank), mode, str(directory / "rounds")]
             command = [sys.executable, "-m", "tests.strategic.program_candidate", *arguments]
-            self.process = subprocess.Popen(command, stdout=stdout, stderr=stderr)
+            self.process = subprocess.Popen(command, stdout=stdout, stderr=stderr, env=NO_WITNESS)
 
     def wait_for(self, word: str, within_s: float = 30.0) -> None:
         def has_printed() -> bool:
@@ -78,8 +83,8 @@ def test_self_electing_candidates_never_lead_concurrently(node: Node, tmp_path: 
         one.wait_for("standing")
         other.wait_for("standing")
         eventually(lambda: len(lines()) >= 2 * ROUNDS, 60.0, "enough rounds have run")
-        (a, b) = sorted(node.coordinator.candidates(name), key=lambda info: str(info.node_id))
-        assert a.success_count + b.success_count >= ROUNDS - 1
+        (a, b) = sorted(candidates_of(node.coordinator, name), key=lambda info: str(info.node_id))
+        assert a.success_count + b.success_count >= ROUNDS - 2, "each may still be publishing its last count"
     tokens = [line.split()[1] for line in lines() if line.startswith("begin")]
     assert len(set(tokens)) == len(tokens), "a token was used twice"
     for begin, end in zip(lines()[::2], lines()[1::2], strict=False):
@@ -97,9 +102,8 @@ def test_killed_winner_delays_runner_up_by_claim_timeout(node: Node, tmp_path: P
         winner.wait_for("standing")
         successor.wait_for("waiting")
         winner.kill()
-        assert node.coordinator.elect(name, tenure.strategic.RankedStrategy()).winner == "winner", "still registered"
-        before = node.coordinator.candidates(name).cluster_time
+        assert "winner" in candidate_ids(node.coordinator, name), "still registered"
+        before = time.monotonic()
         held.release()
         successor.wait_for("leading")
-        started = next(info.last_start for info in node.coordinator.candidates(name) if info.node_id == "next")
-        assert round(started - before, 3) >= CLAIM_TIMEOUT_S
+        assert time.monotonic() - before >= CLAIM_TIMEOUT_S

@@ -15,6 +15,7 @@ from tenure import strategic
 from tenure.strategic import CandidateInfo, Candidates, ElectionResult
 from tenure.strategic.scorers import Scorer
 from tenure.testing import FakeCoordinator
+from tests.strategic.support import candidates_of, dead_candidate
 
 pytestmark = pytest.mark.quick
 
@@ -87,8 +88,8 @@ def test_tie_goes_to_earliest_registration() -> None:
 
 def test_fifo_keeps_order_of_registrations_in_same_millisecond(tenure_fake: FakeCoordinator) -> None:
     for who in ("b", "a"):
-        tenure_fake.register_candidate("job", CandidateInfo(who), ttl=60)
-    registered = tenure_fake.candidates("job")
+        dead_candidate(tenure_fake, "job", who)
+    registered = candidates_of(tenure_fake, "job")
     assert len({info.registered_at for info in registered}) == 1, "the clock is frozen"
     assert strategic.FifoStrategy().elect(registered).winner == "b"
 

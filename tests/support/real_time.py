@@ -58,4 +58,4 @@ def refusal(call: Callable[[], object], reason: str, kind: type[CoordinationErro
 def patient_holder_lookup(monkeypatch: pytest.MonkeyPatch) -> None:
     """Give a skipped run enough time to find out who holds the lease."""
     for module in ("blocking", "cancellation"):
-        monkeypatch.setattr(f"tenure.electors.{module}.HOLDER_TIMEOUT_S", PATIENCE_S)
+        monkeypatch.setattr(f"tenure.electors.runs.{module}.HOLDER_TIMEOUT_S", PATIENCE_S)

@@ -110,10 +110,10 @@ def test_listings_work_whatever_a_client_has_stored(group: NodeGroup, tmp_path: 
     with tenure.connect(group.endpoints) as coordinator, page(group, tmp_path) as (port, _):
         for number, metadata in enumerate(METADATA):
             node_id = b'\xff\n"%d' % number
-            info = pack([float("inf"), 0, metadata]) if number else b"no msgpack"
+            entry = b'{"ttl":60,"metadata":%b}' % metadata if number else b'{"ttl":60}'
             for operation in (
                 (int(Op.ACQUIRE), bytes([number]) * 16, b"job", 60_000, 10, 0, 0, node_id, metadata),
-                (int(Op.CANDIDATE_REGISTER), b"job", node_id, 60_000, info),
+                (int(Op.ACQUIRE), bytes([number]) * 16, b"tenure.candidate/job", 60_000, 10, 0, 0, node_id, entry),
             ):
                 raft_of(coordinator).run(
                     raft_of(coordinator).request(Operation("store", operation, nothing, changes=True), 5.0)
@@ -130,7 +130,7 @@ def test_listings_work_whatever_a_client_has_stored(group: NodeGroup, tmp_path: 
         assert strict(get(port, "/api/jobs"))["statuses"]["unreadable"]
         assert b"\ntenure_jobs_readable 1\n" in get(port, "/metrics")
         assert strict(get(port, "/api/leases"))["found"] == len(METADATA)
-        assert len(strict(get(port, "/api/name?name=job"))["candidates"]) == len(METADATA)
+        assert len(strict(get(port, "/api/name?name=job"))["candidates"]) == 1
         assert b'tenure_leading{name="job"} %d' % len(METADATA) in get(metrics_port, "/metrics")
         for command, shown in (("leases", "job"), ("leases --history job", "job"), ("jobs list", "real")):
             done = support_cli.tenure([*command.split(), "--connect", group.endpoints, "--json"], tmp_path)

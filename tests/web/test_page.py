@@ -8,6 +8,7 @@ import pytest
 
 import tenure
 import tenure.strategic
+from tests.strategic.support import standing
 from tests.support import eventually
 from tests.support.nodes import NodeGroup
 from tests.web.support import ADMIN, VIEWER, serving
@@ -86,8 +87,7 @@ def test_a_group_shows_each_holder_and_its_candidates(browser: Browser, url: str
     first, second = (admin.acquire("resize", node_id=node, max_leaders=2) for node in ("w0", "w1"))
     assert first is not None
     assert second is not None
-    admin.register_candidate("resize", tenure.strategic.CandidateInfo("w2", weight=3.0), 60.0)
-    with first, second:
+    with first, second, standing(admin, "resize", "w2", weight=3.0):
         browser.open(f"{url}/#/leases", ADMIN)
         browser.press("resize (slot 2 of 2)")
         browser.press("Revoke all of w1")

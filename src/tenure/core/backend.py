@@ -10,11 +10,10 @@ Arguments are validated before they reach the backend. Lease names and node ids 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Generator, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from tenure.core.arguments import AcquireSpec
-from tenure.core.candidates import Candidacy, CandidateInfo, Candidates, Strategy
 from tenure.core.facts import BackendFacts
 from tenure.core.group_admin import GroupAdmin
 from tenure.core.held_leases import HeldLeases
@@ -45,9 +44,6 @@ OUTBOX_LIST: Final = "outbox"
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
-
-Steps = Generator[Call[Any], Any, T]
-"""An operation that makes several backend calls, written as a generator that yields each call and gets its result."""
 
 Subscriber = Callable[[str], object]
 RecordItem = tuple[str, Record | None]
@@ -185,14 +181,6 @@ class WatchFeed(Protocol[T_co]):
     @abstractmethod
     def take(self) -> T_co | None:
         """Return the next buffered item, or None if the buffer is empty."""
-
-
-class Election(Protocol):
-    """One candidate's attempt to acquire a lease through a strategic election."""
-
-    def steps(self) -> Steps[Grants]: ...
-    def give_up(self) -> None:
-        """Abandon the election. See ``Call.give_up``."""
 
 
 class Backend(ABC):
@@ -354,27 +342,17 @@ class Backend(ABC):
         """Wait for lease events. The result also includes the sequence number to resume from."""
 
     @abstractmethod
+    def lease_changed(self, name: bytes, after: int | None, until: float) -> Call[int | None]:
+        """Sleep until the time ``until`` on ``loop.clock``, but wake up when a lease on ``name`` may have ended.
+
+        This does not join the lease's queue. Pass the result as ``after`` next time, so that no change is missed.
+        """
+
+    @abstractmethod
     def record_feed(self, prefix: bytes) -> WatchFeed[tuple[str, Record | None]]: ...
 
     @abstractmethod
     async def lease_history(self, name: bytes, timeout_s: float, wait: Wait) -> list[LeasePeriod]: ...
-
-    def register_candidate(
-        self, name: bytes, info: CandidateInfo, ttl_ms: int, only_if_absent: bool, timeout_s: float
-    ) -> Call[bool]:
-        raise unsupported("strategic election", self.promises)
-
-    def unregister_candidate(self, name: bytes, node_id: bytes, timeout_s: float) -> Call[None]:
-        raise unsupported("strategic election", self.promises)
-
-    def keep_candidate(self, name: bytes, info: CandidateInfo, ttl_ms: int, timeout_s: float) -> Call[Candidacy]:
-        raise unsupported("strategic election", self.promises)
-
-    def candidates(self, name: bytes, timeout_s: float) -> Call[Candidates]:
-        raise unsupported("strategic election", self.promises)
-
-    def election(self, spec: AcquireSpec, strategy: Strategy, claim_ms: int, timeout_s: float) -> Election:
-        raise unsupported("strategic election", self.promises)
 
     # These methods start calls and wait for their results.
 

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import Final
 
 from tenure.core.lease_state import WARN_AT, LeaseSession, LeaseState
+from tenure.core.limits import is_listed
 from tenure.runtime import logs
 from tenure.runtime.call_loop import CallLoop, LoopListener
 from tenure.runtime.errors import LossReason
@@ -56,7 +57,7 @@ class HeldLeases(LoopListener):
         """Start tracking a newly granted lease. Thread-safe. ``previous`` is appended to the log message."""
         loop = self._loop
         self.leases[lease.key] = lease
-        if logger.isEnabledFor(logging.INFO):
+        if logger.isEnabledFor(logging.INFO) and is_listed(lease.shown):
             logger.info("lease.granted name=%s slot=%d token=%d%s", lease.shown, lease.slot, lease.token, previous)
         if lease.reason or lease.key in self._revoked:
             loop.run_or_post(self.lose, lease, LossReason.REVOKED)
@@ -131,7 +132,7 @@ class HeldLeases(LoopListener):
         return "; ".join(details)
 
     def _after_loss(self, lease: LeaseState) -> None:
-        if self.leases.get(lease.key) is lease and lease.was_lost:
+        if self.leases.get(lease.key) is lease and lease.was_lost and is_listed(lease.shown):
             logger.warning(
                 "lease.lost name=%s slot=%d token=%d lease_time=%g reason=%s: %s",
                 lease.shown,

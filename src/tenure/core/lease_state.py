@@ -13,6 +13,7 @@ from contextlib import AbstractContextManager
 from typing import Final, Literal, Protocol
 
 from tenure.core.limits import CLOCK_DRIFT
+from tenure.core.values import Outcome
 from tenure.runtime.env import Timer
 from tenure.runtime.errors import LossReason
 from tenure.runtime.forks import this_process
@@ -96,11 +97,13 @@ class LeaseState:
         was_lost: whether the lease was lost rather than released, in which case ``lost`` is set.
         released_by_holder: whether the lease was released, or was never delivered to the application.
         choice: why a strategy chose this holder, or an empty string.
+        on_release: called once with the outcome, by the thread that releases the lease.
         handle: a weak reference to the application's handle, used to warn if it is garbage-collected while the lease is
             being renewed.
     """
 
     choice = ""
+    on_release: Callable[[Outcome], object] | None = None
 
     def __init__(
         self,

@@ -39,5 +39,12 @@ FULL_THRESHOLD: Final = 0.7
 
 # The prefix of the records in which processes publish their elections.
 ELECTION_RECORDS: Final = "tenure.election/"
+# The prefix of the leases that the candidates of strategic elections hold.
+CANDIDATE_LEASES: Final = "tenure.candidate/"
 # The longest time for which a leader that steps down can be asked to stay out of the election.
 ASIDE_MAX_S: Final = 24 * 3600
+
+
+def is_listed(name: str, prefix: bytes = b"") -> bool:
+    """Return whether to show a lease in listings, watches and logs. Only their own prefix shows those of candidates."""
+    return not name.startswith(CANDIDATE_LEASES) or prefix.startswith(CANDIDATE_LEASES.encode())

@@ -12,6 +12,7 @@ class TimedPause(Awaited):
     """A call that completes at a given time on the coordinator's clock, or fails when the coordinator closes."""
 
     _timer: Timer | None = None
+    _result: int | None = None
 
     def __init__(self, loop: CallLoop, until: float) -> None:
         self._loop = loop
@@ -34,7 +35,7 @@ class TimedPause(Awaited):
         waiter = self.waiter
         self.give_up()
         if waiter is not None:
-            waiter.finish(None, error)
+            waiter.finish(self._result, error)
 
     def close(self) -> None:
         self._end(closing_error("acquire"))

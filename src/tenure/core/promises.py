@@ -30,7 +30,6 @@ class Promises:
         acquire_all: whether ``acquire_all`` is supported.
         watches: whether ``watch``, ``records.watch`` and ``lease_history`` are supported. Without ``global_order``, a
             resumed watch starts with a gap.
-        candidates: whether strategic elections are supported.
         raft_group: whether ``status``, ``members`` and ``transfer_leadership`` are supported.
         loss: ``"noticed"`` if tenure can detect that the store lost data, as in a failover or a restore. Only then can
             tenure wait for the forgotten leases to expire before it grants new ones.
@@ -50,7 +49,6 @@ class Promises:
     poll_interval: float = 0.0
     acquire_all: bool = False
     watches: bool = False
-    candidates: bool = False
     raft_group: bool = False
     loss: Literal["noticed", "unnoticed"] = "unnoticed"
     records: Literal["durable", "may_lose_writes"] = "durable"

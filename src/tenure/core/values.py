@@ -56,6 +56,7 @@ class LeaderInfo:
         slot: the holder's slot, from 0 to ``max_leaders - 1``.
         acquired_at: when the lease was acquired, by this machine's wall clock. For display only.
         expires_in: seconds until the lease expires unless it is extended, by the backend's clock.
+        metadata: what the holder passed to ``acquire``.
     """
 
     node_id: str
@@ -63,6 +64,7 @@ class LeaderInfo:
     slot: int
     acquired_at: datetime
     expires_in: float
+    metadata: Mapping[str, Any] = field(default_factory=dict, hash=False)
 
 
 @dataclass(frozen=True, slots=True)

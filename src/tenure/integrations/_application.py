@@ -19,8 +19,8 @@ from tenure._coordinator import Coordinator
 from tenure.core import arguments
 from tenure.core.arguments import Seconds
 from tenure.core.backend import Backend
-from tenure.core.candidates import Strategy
 from tenure.core.limits import RENEWED_LEASE_S
+from tenure.electors.candidates.values import Strategy
 from tenure.electors.leadership.campaign import Preference
 from tenure.electors.leadership.leader import leader_work
 from tenure.electors.leadership.loop import Leadership, Role

@@ -13,7 +13,6 @@ from typing import Any, Final, TypeVar
 from tenure.core.arguments import AcquireSpec
 from tenure.core.backend import (
     Backend,
-    Election,
     EventPage,
     Grants,
     Loss,
@@ -25,7 +24,6 @@ from tenure.core.backend import (
     WatchFeed,
     Write,
 )
-from tenure.core.candidates import Candidacy, CandidateInfo, Candidates, Strategy
 from tenure.core.facts import BackendFacts
 from tenure.core.held_leases import HeldLeases
 from tenure.core.index import Indexed, Position, QueueSize, Taken, Want
@@ -42,11 +40,9 @@ from tenure.core.values import (
 from tenure.runtime.call_loop import Call
 from tenure.runtime.env import LoopEnv, default_node_id
 from tenure.runtime.io_thread import IoThread
-from tenure.stores.election import StoreElection, StoreRegistrations
 from tenure.stores.holding import DefaultTimeout, Holding
 from tenure.stores.lookup import Target
 from tenure.stores.monitor import Monitor
-from tenure.stores.rules import candidates
 from tenure.stores.rules.documents import ROOT, Documents
 from tenure.stores.rules.grace import Grace
 from tenure.stores.rules.leases import LeaseRules
@@ -128,13 +124,12 @@ class StoreBackend(Backend):
         self.grace = Grace(self.documents, target.grace_s, lambda: loop.store.durability)
         self._rules = LeaseRules(self.documents, self.grace, loop.store.fences_transactions)
         self._holding = Holding(loop, self.held, self._rules, self.timeout_s)
-        self._registrations = StoreRegistrations(self._holding)
         self._views = Views(self._rules)
         self._following: set[str] = set()
         self._monitor = Monitor(self._holding)
         # The last request for each waiting list that this client may be on.
         self._waiting: dict[str, Want] = {}
-        loop.listeners = (self.held, self._registrations, *([StoreWitness(self._holding)] if witness else []))
+        loop.listeners = (self.held, *([StoreWitness(self._holding)] if witness else []))
         if not loop.store.reuses_versions:
             loop.post(loop.call_later, FIRST_SWEEP_S, _sweep, self._holding)
 
@@ -149,7 +144,6 @@ class StoreBackend(Backend):
             namespace=self.loop.target.namespace,
             acquire_all=True,
             watches=True,
-            candidates=True,
         )
 
     def task(self, about: str, rule: Callable[[Task[T]], Rule[T]], timeout_s: float) -> Task[T]:
@@ -314,36 +308,11 @@ class StoreBackend(Backend):
             functools.partial(self._views.events, prefix.decode(), after, extended, self._watch_every_s)
         )
 
+    def lease_changed(self, name: bytes, after: int | None, until: float) -> Call[int | None]:
+        return self._holding.changed(name.decode(), after, until)
+
     def record_feed(self, prefix: bytes) -> WatchFeed[tuple[str, Record | None]]:
         def poll(known: dict[str, int], pause_s: float) -> Task[Any]:
             return self._watching(functools.partial(self._views.changes, prefix.decode(), known, pause_s))
 
         return StoreRecordFeed(poll, self._watch_every_s)
-
-    # Methods that manage the candidates of strategic elections.
-
-    def register_candidate(
-        self, name: bytes, info: CandidateInfo, ttl_ms: int, only_if_absent: bool, timeout_s: float
-    ) -> Call[bool]:
-        args = (name.decode(), candidates.described(info), ttl_ms / 1000, self.documents.new_id(), only_if_absent)
-        return self.task(
-            f"register a candidate for {args[0]!r}", lambda _: candidates.register(self._rules, *args), timeout_s
-        )
-
-    def unregister_candidate(self, name: bytes, node_id: bytes, timeout_s: float) -> Call[None]:
-        args = (name.decode(), node_id.decode("utf-8", "replace"))
-        return self.task(
-            f"unregister a candidate for {args[0]!r}", lambda _: candidates.unregister(self._rules, *args), timeout_s
-        )
-
-    def keep_candidate(self, name: bytes, info: CandidateInfo, ttl_ms: int, timeout_s: float) -> Call[Candidacy]:
-        return self._registrations.keep(name.decode(), candidates.described(info), ttl_ms / 1000, timeout_s)
-
-    def candidates(self, name: bytes, timeout_s: float) -> Call[Candidates]:
-        def rule(task: Task[Candidates]) -> Rule[Candidates]:
-            return candidates.view(self._rules, name.decode(), (yield from self._views.body(name.decode())))
-
-        return self.task(f"candidates for {name.decode()!r}", rule, timeout_s)
-
-    def election(self, spec: AcquireSpec, strategy: Strategy, claim_ms: int, timeout_s: float) -> Election:
-        return StoreElection(self._holding, self._registrations, spec, strategy, claim_ms, timeout_s)

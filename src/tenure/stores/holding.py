@@ -18,7 +18,7 @@ from tenure.runtime.errors import LossReason, UsageError, lost_error
 from tenure.runtime.waiters import reap_closed_loops
 from tenure.stores.rules.bodies import NameBody, decode
 from tenure.stores.rules.documents import ROOT, Draft, refused
-from tenure.stores.rules.grants import Acquisition, GrantRules, Refusal
+from tenure.stores.rules.grants import Acquisition, GrantRules
 from tenure.stores.rules.leases import Hold, LeaseRules
 from tenure.stores.rules.names import NAMES
 from tenure.stores.rules.records import RecordWrite
@@ -128,9 +128,7 @@ class Holding:
 
     # Methods that acquire leases and wait for them.
 
-    def acquire(
-        self, spec: AcquireSpec, timeout_s: float, veto: Callable[[Draft[NameBody]], Refusal | None] | None = None
-    ) -> Task[Grants]:
+    def acquire(self, spec: AcquireSpec, timeout_s: float) -> Task[Grants]:
         """Acquire either all of the names in ``spec`` or none of them."""
         wait_until = self.loop.clock() + spec.wait_ms / 1000
         # These lists are created outside the generator, because it is restarted when a response is lost.
@@ -143,7 +141,7 @@ class Holding:
                 self.on_first_use = None
             if not requests:
                 requests.extend(
-                    Acquisition(name.decode(), self.loop.new_id(), spec, self.client, veto) for name in spec.names
+                    Acquisition(name.decode(), self.loop.new_id(), spec, self.client) for name in spec.names
                 )
             return self._acquire(requests, holds, wait_until, task)
 
@@ -275,6 +273,27 @@ class Holding:
                 return None
             poll_s = min(POLL_MAX_S, poll_s * loop.random.uniform(1.2, 1.8))
             yield Sleep(max(0.001, min(pause_s, result.seconds, renew_at - loop.clock())))
+
+    def changed(self, name: str, after: int | None, until: float) -> Task[int | None]:
+        """Implement ``Backend.lease_changed``. The result is the number of the name's newest event before the sleep."""
+        loop = self.loop
+
+        def edit(draft: Draft[NameBody]) -> None:
+            self.rules.names.prune(draft.body)
+            draft.body.watched |= loop.listening and draft.body.newest_event == after
+
+        def rule(task: Task[int | None]) -> Rule[int | None]:
+            task.listen(NAMES + name, loop.new_id())
+            loop.listen()
+            body = (yield from self.rules.names.change(name, edit)).body
+            if body.newest_event == after:
+                poll_s = self.grants.next_poll_s(body) if body.holders else POLL_MAX_S
+                yield Sleep(max(0.001, min(poll_s, until - loop.clock())))
+            return body.newest_event
+
+        task = Task(loop, f"acquire {name!r}", rule, self.timeout_s, waits=True)
+        task.until += max(0.0, until - loop.clock())
+        return task
 
     def wait_for_grace(self, task: Task[Any], about: str, grace_s: float) -> Rule[None]:
         """Sleep through part of the grace period. Raise ``Unavailable`` if an explicit timeout is about to expire."""

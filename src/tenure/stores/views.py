@@ -56,7 +56,7 @@ class Views:
         self._damaged: set[str] = set()
 
     def body(self, name: str) -> Rule[NameBody]:
-        """Read the stored state of a lease, without expired holders and candidates."""
+        """Read the stored state of a lease, without expired holders."""
         body = yield from self._documents.get(NameBody, NAMES + name)
         self._rules.names.prune(body)
         return body
@@ -112,7 +112,7 @@ class Views:
         body = yield from self.body(name)
         wall = self._documents.wall()
         leaders = tuple(
-            LeaderInfo(each.node_id, each.token, each.slot, moment(wall - each.age), each.expires_in)
+            LeaderInfo(each.node_id, each.token, each.slot, moment(wall - each.age), each.expires_in, each.metadata)
             for each in self._infos(name, body)
         )
         limit = min((each.max_leaders for each in body.holders), default=None)

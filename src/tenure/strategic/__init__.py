@@ -1,6 +1,6 @@
 """Strategic election: a strategy chooses the leader among registered candidates."""
 
-from tenure.core.candidates import Candidacy, CandidateInfo, Candidates, ElectionResult, Strategy
+from tenure.electors.candidates.values import CandidateInfo, Candidates, ElectionResult, Strategy
 from tenure.strategic.elector import AsyncStrategicLeaderElector, StrategicLeaderElector
 from tenure.strategic.scorers import (
     IdleTimeScorer,
@@ -19,7 +19,6 @@ from tenure.strategic.strategies import (
 
 __all__ = [
     "AsyncStrategicLeaderElector",
-    "Candidacy",
     "CandidateInfo",
     "Candidates",
     "ElectionResult",

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import threading
+import weakref
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from math import inf
 from typing import Any, Final
 
-from tenure.core import arguments, candidates
-from tenure.core.api.candidate_api import CLAIM_TIMEOUT_S, TTL_S
+from tenure.core import arguments
 from tenure.core.api.coordinator import AnyCoordinator
-from tenure.core.api.lease import AsyncLease, Lease
-from tenure.core.candidates import Candidacy, CandidateInfo, ElectionResult, Strategy
+from tenure.core.api.lease import AsyncLease, Lease, release_all_soon
 from tenure.core.limits import LEASE_MAX_MS
+from tenure.core.values import Outcome
+from tenure.electors.candidates.candidacy import CLAIM_TIMEOUT_S, TTL_S, Candidacy
+from tenure.electors.candidates.roster import read_candidates
+from tenure.electors.candidates.values import Candidates, ElectionResult, Strategy, checked
 from tenure.electors.leadership.campaign import Preference
 from tenure.electors.options import ElectionOptions
 from tenure.electors.reports.presence import ElectorUses
@@ -24,8 +28,9 @@ from tenure.electors.runs.run import ElectorRun
 from tenure.electors.runs.tasks import AsyncLeaderElector
 from tenure.observe.listeners import ElectionListener
 from tenure.runtime.env import boot_clock
-from tenure.runtime.errors import UsageError
+from tenure.runtime.errors import CoordinationError, UsageError
 from tenure.runtime.forks import PerProcess
+from tenure.runtime.steps import without_loop
 from tenure.strategic.strategies import FifoStrategy
 
 NAMES_KEPT: Final = 128
@@ -47,46 +52,44 @@ class _Candidacies:
         # closed.
         self._used_at: dict[str, float] = {}
         self._wait_s = wait_s
-        self.closed = False
+        self._closed = False
+        weakref.finalize(self, _close_all, self._by_name).atexit = False
 
-    def use(self, full_name: str, *, keep: bool) -> bool:
-        """Record a use of the name, and return whether it is already registered. ``keep`` exempts it from eviction.
-
-        Raises:
-            UsageError: the elector is closed.
-        """
-        if self.closed:
-            raise UsageError(f"{full_name!r}: this elector is closed", "create a new elector")
+    def use(self, full_name: str, create: Callable[[], Candidacy], *, keep: bool) -> Candidacy:
+        """Return the candidacy for a name. ``keep`` exempts it from eviction. Raises UsageError after ``close``."""
         with self._lock:
+            if self._closed:
+                raise UsageError(f"{full_name!r}: this elector is closed", "create a new elector")
+            if full_name not in self._by_name:
+                self._evict()
+                self._by_name[full_name] = create()
             self._used_at[full_name] = max(self._used_at.pop(full_name, 0.0), inf if keep else boot_clock())
-            return full_name in self._by_name
+            return self._by_name[full_name]
 
-    def add(self, full_name: str, candidacy: Candidacy) -> None:
-        with self._lock:
-            kept = candidacy if self.closed else self._by_name.setdefault(full_name, candidacy)
-            withdrawn = self._take_unused()
-        # Drop the new registration if another thread registered the name first, or if the elector was closed.
-        if kept is not candidacy or self.closed:
-            withdrawn.append(candidacy)
-        for each in withdrawn:
-            each.close()
-
-    def _take_unused(self) -> list[Candidacy]:
-        excess = max(0, len(self._by_name) - NAMES_KEPT)
+    def _evict(self) -> None:
+        excess = max(0, len(self._by_name) + 1 - NAMES_KEPT)
         cutoff = boot_clock() - self._wait_s - SLACK_S
-        unused = [name for name, used_at in self._used_at.items() if used_at < cutoff][:excess] if excess else []
-        for name in unused:
+        for name in [name for name, used_at in self._used_at.items() if used_at < cutoff][:excess]:
             del self._used_at[name]
-        return [self._by_name.pop(name) for name in unused if name in self._by_name]
+            self._by_name.pop(name).close()
+
+    async def publish(self, run: ElectorRun[Any]) -> None:
+        """Publish how a run ended. The next run makes up for it if this one was interrupted or met an outage."""
+        candidacy = self._by_name.get(run.name)
+        interrupted = run.interruption is not None or not isinstance(run.error, Exception | None)
+        if candidacy is not None and run.lease is not None and not (interrupted or run.lease._backend.loop.error()):
+            with contextlib.suppress(CoordinationError):
+                await candidacy.register()
 
     def close(self) -> None:
         with self._lock:
-            self.closed = True
-            kept = list(self._by_name.values())
-            self._by_name.clear()
-            self._used_at.clear()
-        for candidacy in kept:
-            candidacy.close()
+            self._closed = True
+        _close_all(self._by_name)
+
+
+def _close_all(candidacies: Mapping[str, Candidacy]) -> None:
+    for candidacy in candidacies.values():
+        candidacy.close()
 
 
 class CandidateMixin(ElectorBase):
@@ -113,13 +116,11 @@ class CandidateMixin(ElectorBase):
         self._info = preference.candidate(
             self._coordinator.node_id if node_id is None else node_id, self.options.worker_version
         )
-        candidates.checked(self._info)
-        arguments.lease_ms(ttl, "ttl")
-        self.claim_ms = arguments.duration_ms(claim_timeout, "claim_timeout", 0, LEASE_MAX_MS)
+        checked(self._info)
+        self._ttl_s = arguments.lease_ms(ttl, "ttl") / 1000
+        self._claim_s = arguments.duration_ms(claim_timeout, "claim_timeout", 0, LEASE_MAX_MS) / 1000
         self._strategy = strategy
         self._uses = ElectorUses(self.options.max_leaders, strategy)
-        self._ttl = ttl
-        self._claim_timeout = claim_timeout
         wait_s = arguments.duration_ms(self.options.wait_time, "wait_time", 0, arguments.WAIT_MAX_MS) / 1000
         # Shared with the copies that ``for_tenant`` creates.
         self._candidacies_per_process = PerProcess(functools.partial(_Candidacies, wait_s))
@@ -127,10 +128,6 @@ class CandidateMixin(ElectorBase):
     @property
     def _candidacies(self) -> _Candidacies:
         return self._candidacies_per_process.get()
-
-    @property
-    def _candidate(self) -> CandidateInfo:
-        return replace(self._info, node_id=self.node_id)
 
     @property
     def node_id(self) -> str:
@@ -145,8 +142,12 @@ class CandidateMixin(ElectorBase):
         """
         self._candidacies.close()
 
-    def _request(self) -> dict[str, Any]:
-        return {**super()._request(), "strategy": self._strategy, "claim_timeout": self._claim_timeout}
+    def _candidacy(self, coordinator: AnyCoordinator, full_name: str, *, keep: bool = False) -> Candidacy:
+        def create() -> Candidacy:
+            info = replace(self._info, node_id=self.node_id)
+            return Candidacy(coordinator, full_name, info, self._strategy, self._ttl_s, self._claim_s)
+
+        return self._candidacies.use(full_name, create, keep=keep)
 
     def _current_node_id(self) -> str:
         return self.node_id
@@ -172,12 +173,12 @@ class StrategicLeaderElector(CandidateMixin, LeaderElector):
             slots go to the best candidates that hold none.
         strategy: chooses the leader, and defaults to ``FifoStrategy()``. Use the same strategy for all candidates of a
             name.
-        weight, rank, metadata: describe this candidate to the strategy. They are a finite number of at least 0, an
-            integer, and a JSON-serializable mapping.
+        weight, rank, metadata: describe this candidate to the strategy. They are a number from 0 to 1e17, an
+            integer, and a JSON-serializable mapping of at most 3,584 bytes.
         ttl: how long a candidate stays registered after its process dies, in seconds (0.1 to 7 days). The registration
             is renewed every ``ttl / 3`` seconds.
         claim_timeout: how long each candidate has to acquire the lease before the next one in the ranking may, in
-            seconds (0 to 7 days). The time starts when the first candidate tries to acquire the lease.
+            seconds (0 to 7 days). The time starts when this elector first finds the lease free.
 
     Raises:
         UsageError: an argument is invalid.
@@ -198,19 +199,35 @@ class StrategicLeaderElector(CandidateMixin, LeaderElector):
             Unavailable: the candidate was not registered.
             Indeterminate: the request timed out, and the candidate may have been registered.
         """
-        self._ensure_candidate(self._full_name(name), keep=True)
+        without_loop(self._candidacy(self._coordinator, self._full_name(name), keep=True).register())
+
+    def candidates(self, name: str) -> Candidates:
+        """Return a snapshot of the candidates for ``name``, without becoming one.
+
+        Raises:
+            UsageError: the name is invalid.
+            Unavailable: the backend did not respond in time.
+        """
+        return without_loop(read_candidates(self._coordinator, self._full_name(name)))
 
     def elect(self, name: str) -> ElectionResult:
-        """Return which candidate the strategy would currently elect for ``name``. See ``Coordinator.elect``."""
-        return self._coordinator.elect(self._full_name(name), self._strategy)
-
-    def _ensure_candidate(self, full_name: str, *, keep: bool = False) -> None:
-        if not self._candidacies.use(full_name, keep=keep):
-            self._candidacies.add(full_name, self._coordinator.keep_candidate(full_name, self._candidate, self._ttl))
+        """Return whom the strategy would elect and why, without acquiring a lease. Errors are as in ``candidates``."""
+        return self._strategy.elect(self.candidates(name))
 
     def _attempt(self, full_name: str) -> Callable[[str], Lease | None]:
-        self._ensure_candidate(full_name)
-        return functools.partial(self._coordinator.acquire_elected, **self._request())
+        return self._acquire
+
+    def _acquire(self, full_name: str) -> Lease | None:
+        granted: list[Lease] = []
+        try:
+            without_loop(self._candidacy(self._coordinator, full_name).acquire(self._request(), granted))
+            return granted[0] if granted else None
+        except BaseException:
+            release_all_soon(granted, Outcome.NOT_STARTED)
+            raise
+
+    def _after_run(self, run: ElectorRun[Any]) -> None:
+        without_loop(self._candidacies.publish(run))
 
     def __enter__(self) -> StrategicLeaderElector:
         return self
@@ -235,19 +252,22 @@ class AsyncStrategicLeaderElector(CandidateMixin, AsyncLeaderElector):
 
     async def stand(self, name: str) -> None:
         """Register as a candidate for ``name`` without running anything. See ``StrategicLeaderElector.stand``."""
-        await self._ensure_candidate(self._full_name(name), keep=True)
+        await self._candidacy(self._aio, self._full_name(name), keep=True).register()
+
+    async def candidates(self, name: str) -> Candidates:
+        """See ``StrategicLeaderElector.candidates``."""
+        return await read_candidates(self._aio, self._full_name(name))
 
     async def elect(self, name: str) -> ElectionResult:
-        """Return which candidate the strategy would currently elect for ``name``. See ``Coordinator.elect``."""
-        return await self._aio.elect(self._full_name(name), self._strategy)
-
-    async def _ensure_candidate(self, full_name: str, *, keep: bool = False) -> None:
-        if not self._candidacies.use(full_name, keep=keep):
-            self._candidacies.add(full_name, await self._aio.keep_candidate(full_name, self._candidate, self._ttl))
+        """See ``StrategicLeaderElector.elect``."""
+        return self._strategy.elect(await self.candidates(name))
 
     async def _acquire(self, full_name: str) -> AsyncLease | None:
-        await self._ensure_candidate(full_name)
-        return await self._aio.acquire_elected(full_name, **self._request())
+        lease: AsyncLease | None = await self._candidacy(self._aio, full_name).acquire(self._request())
+        return lease
+
+    async def _after_run(self, run: ElectorRun[Any]) -> None:
+        await self._candidacies.publish(run)
 
     async def __aenter__(self) -> AsyncStrategicLeaderElector:
         return self

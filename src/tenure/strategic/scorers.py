@@ -12,10 +12,10 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from tenure.core import arguments
-from tenure.core.candidates import CandidateInfo
+from tenure.electors.candidates.values import CandidateInfo
 from tenure.runtime.errors import UsageError
 
-# A scorer takes a candidate and the current time in seconds on the backend's internal clock.
+# A scorer takes a candidate and the current time as a Unix timestamp on the backend's clock.
 Scorer: TypeAlias = Callable[[CandidateInfo, float], float]
 
 

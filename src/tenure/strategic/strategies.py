@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from operator import itemgetter
 from typing import ClassVar, Final
 
-from tenure.core.candidates import CandidateInfo, Candidates
-from tenure.core.candidates import ElectionResult as ElectionResult
-from tenure.core.candidates import Strategy as Strategy
+from tenure.electors.candidates.values import CandidateInfo, Candidates
+from tenure.electors.candidates.values import ElectionResult as ElectionResult
+from tenure.electors.candidates.values import Strategy as Strategy
 from tenure.runtime.errors import UsageError
 from tenure.strategic.scorers import Scorer, is_scorer
 

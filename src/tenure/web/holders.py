@@ -11,6 +11,7 @@ from tenure._coordinator import AsyncCoordinator
 from tenure.core.holder_metrics import Holder, holder_lines, metric_lines
 from tenure.core.plain import plain
 from tenure.core.values import LeasePeriod
+from tenure.electors.candidates.roster import read_candidates
 
 TIMEOUT_S: Final = 3.0
 PERIODS_MAX: Final = 100
@@ -22,7 +23,7 @@ async def read_name(coordinator: AsyncCoordinator, name: str) -> dict[str, Any]:
     state = await coordinator.group_state(name, timeout=TIMEOUT_S)
     can = coordinator.promises
     history = await coordinator.lease_history(name, timeout=TIMEOUT_S) if can.watches else []
-    candidates = list(await coordinator.candidates(name, timeout=TIMEOUT_S)) if can.candidates else []
+    candidates = list(await read_candidates(coordinator, name, TIMEOUT_S))
     candidates.sort(key=lambda each: (not each.leading, each.rank, each.node_id))
     return {
         "state": plain(state),

@@ -82,7 +82,6 @@ def pending_counts(coordinator: Coordinator) -> dict[str, int]:
         "leases": len(client.held.leases),
         # A coordinator has one ``Presence``, however many elections it has taken part in.
         "attempts": sum(not isinstance(call, Presence) for call in list(dispatcher.open_calls)),
-        "candidacies": len(client.registrations),
         "lease_timers": sum(lease.timer is not None for lease in client.held.leases.values()),
         "session_timers": sum((session._timer is not None) + (session._loss_timer is not None) for session in sessions),
         "inbox": len(dispatcher._inbox),

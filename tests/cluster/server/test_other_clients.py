@@ -63,7 +63,6 @@ def test_no_reply_leaks_key_of_another_client() -> None:
         "add the new request type to QUERIES or to NO_DATA_REPLIES"
     )
     with tenure.local() as holder:
-        assert holder.register_candidate("job", tenure.strategic.CandidateInfo("holder"), only_if_absent=True)
         lease = holder.acquire("job", auto_extend=True)
         assert lease is not None
         holder.records.put("job", b"value", lease=lease)

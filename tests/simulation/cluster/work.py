@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Any
 
-from tests.simulation.cluster import work_candidates, work_deaths, work_electors, work_impatient, work_records
+from tests.simulation.cluster import work_deaths, work_electors, work_impatient, work_records
 from tests.simulation.cluster.kinds import Work
 
 if TYPE_CHECKING:
@@ -65,7 +65,6 @@ WORK: tuple[Work, ...] = (
     Work("contend", 0.9, contend),
     Work("read", 0.1, read),
     *work_records.WORK,
-    *work_candidates.WORK,
 )
 WORKS: dict[str, tuple[Work, ...]] = {
     "all": WORK,

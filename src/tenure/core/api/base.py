@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from tenure.core import arguments
-from tenure.core.backend import Backend, Page, Steps
+from tenure.core.backend import Backend, Page
 from tenure.core.requests import Requests
 from tenure.runtime.call_loop import Call
 from tenure.runtime.env import boot_clock, default_node_id
@@ -153,19 +153,6 @@ class BlockingApi(ApiBase):
     def _complete(self, work: Coroutine[Any, Any, T]) -> T:
         return without_loop(work)
 
-    def _run_steps(self, steps: Steps[T]) -> T:
-        advance: Callable[[], Call[Any]] = functools.partial(next, steps)
-        while True:
-            try:
-                call = advance()
-            except StopIteration as end:
-                value: T = end.value
-                return value
-            try:
-                advance = functools.partial(steps.send, self._backend.run(call))
-            except Exception as error:
-                advance = functools.partial(steps.throw, error)
-
     def _list(self, page_at: Callable[[Any], Call[Page[T]]], shown: Callable[[T], bool] | None = None) -> Iterator[T]:
         cursor = None
         while True:
@@ -184,19 +171,6 @@ class AsyncApi(ApiBase):
 
     def _complete(self, work: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:
         return work
-
-    async def _run_steps(self, steps: Steps[T]) -> T:
-        advance: Callable[[], Call[Any]] = functools.partial(next, steps)
-        while True:
-            try:
-                call = advance()
-            except StopIteration as end:
-                value: T = end.value
-                return value
-            try:
-                advance = functools.partial(steps.send, await self._backend.run_async(call))
-            except Exception as error:
-                advance = functools.partial(steps.throw, error)
 
     async def _list(
         self, page_at: Callable[[Any], Call[Page[T]]], shown: Callable[[T], bool] | None = None

@@ -9,14 +9,14 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, TypeVar
 
 from tenure.core import arguments
-from tenure.core.api.base import ApiBase, Backends, async_listing, async_method
-from tenure.core.api.candidate_api import AsyncCandidateApi, CandidateApi
+from tenure.core.api.base import ApiBase, AsyncApi, Backends, BlockingApi, async_listing, async_method
 from tenure.core.api.lease import AsyncLease, Lease
 from tenure.core.api.lease_set import AsyncLeaseSet, LeaseSet
 from tenure.core.api.members import AsyncGroupMembers, GroupMembers
 from tenure.core.api.records import AsyncRecords, Records
 from tenure.core.api.watch import AsyncWatch, LeaseFeed, Watch
 from tenure.core.backend import Backend, group_of
+from tenure.core.limits import is_listed
 from tenure.core.promises import Promises
 from tenure.core.shutdown import CLOSE_LIMIT_S
 from tenure.core.values import ClusterStatus, LeaderGroupState, LeaderState, LeaseInfo, LeasePeriod
@@ -26,13 +26,18 @@ AsyncSelf = TypeVar("AsyncSelf", bound="AsyncBaseCoordinator")
 W = TypeVar("W", Watch, AsyncWatch)
 
 
-class BaseCoordinator(CandidateApi):
+class BaseCoordinator(BlockingApi):
     """Every method of ``Coordinator`` that needs only a backend."""
 
     def __init__(
         self, backend: Backend | None, open_backend: Callable[[], Backend] | None = None, node_id: str | None = None
     ) -> None:
         super().__init__(Backends(backend, open_backend, node_id))
+
+    @property
+    def node_id(self) -> str:
+        """The default display name for this coordinator's leases."""
+        return self._backends.node_id
 
     @property
     def closed(self) -> bool:
@@ -181,12 +186,15 @@ class BaseCoordinator(CandidateApi):
         Leases are fetched in pages of up to 1,000, and ``timeout`` applies to each page. Each page is a separate
         snapshot, so changes made during the iteration may or may not appear. On a Raft group, the first listing after a
         minute without one has to sort all leases, which takes a few seconds for a million.
+        Names that begin with ``tenure.candidate/`` are reserved, and shorter prefixes do not list or watch them.
 
         Raises the same errors as ``state``. Invalid arguments raise immediately, not on the first iteration.
         """
         checked = arguments.prefix(prefix)
         (backend, timeout_s) = self._open("leases", timeout)
-        return self._list(lambda cursor: backend.leases(checked, cursor, timeout_s))
+        return self._list(
+            lambda cursor: backend.leases(checked, cursor, timeout_s), lambda lease: is_listed(lease.name, checked)
+        )
 
     def lease_history(self, name: str, *, timeout: arguments.Seconds | None = None) -> list[LeasePeriod]:
         """Return the recent holders of ``name``, newest first, as far back as the backend has kept events.
@@ -350,7 +358,7 @@ class BaseCoordinator(CandidateApi):
         return f"<Coordinator {self.node_id} {'closed' if self.closed else 'open'}>"
 
 
-class AsyncBaseCoordinator(AsyncCandidateApi):
+class AsyncBaseCoordinator(AsyncApi):
     """The asyncio version of ``BaseCoordinator``."""
 
     def __init__(self, blocking: BaseCoordinator) -> None:

@@ -60,6 +60,9 @@ def begin_release(backend: Backend, lease: LeaseState, outcome: Outcome, waiter:
     """
     outcome = Outcome(outcome)
     until = lease.deadline()
+    if (on_release := lease.on_release) is not None:
+        lease.on_release = None
+        on_release(outcome)
     if not lease.free_early and (lease.interrupted or outcome in (Outcome.CANCELLED, Outcome.LOST)):
         # The work was interrupted, and part of it may still be running elsewhere. Stop renewing the lease and let
         # it expire.

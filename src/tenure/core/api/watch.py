@@ -14,6 +14,7 @@ from typing import Any, Generic, TypeVar
 
 from tenure.core import arguments
 from tenure.core.backend import Backend, EventPage, RecordItem, WatchFeed
+from tenure.core.limits import is_listed
 from tenure.core.values import LeaseEvent, WatchGap
 from tenure.runtime.call_loop import Call
 from tenure.runtime.errors import UsageError, closing_error
@@ -229,8 +230,9 @@ class LeaseFeed:
         return self._backend.events(self._prefix, self._position, self._extended)
 
     def store(self, page: EventPage) -> None:
+        items = [each for each in page[0] if isinstance(each, WatchGap) or is_listed(each.name, self._prefix)]
         # Assign both in one statement, so that Ctrl-C cannot leave the page and the position inconsistent.
-        self._page = deque(page[0])
+        self._page = deque(items)
         self._position = page[1]
         if not self._page:
             self.sequence = self._position

@@ -11,15 +11,16 @@ from dataclasses import dataclass
 from itertools import takewhile
 from typing import Any, Final
 
-from tenure.core import arguments, candidates
-from tenure.core.api.candidate_api import TTL_S
+from tenure.core import arguments
 from tenure.core.api.coordinator import AsyncBaseCoordinator
 from tenure.core.api.lease import AsyncLease
-from tenure.core.candidates import Candidacy, CandidateInfo, Strategy
 from tenure.core.limits import LEASE_MAX_MS
 from tenure.core.pause import TimedPause
-from tenure.core.ranking import is_random, is_standby, preemption_in, ranking
 from tenure.core.values import WORKER_VERSION, LeasePeriod
+from tenure.electors.candidates.candidacy import TTL_S, Candidacy
+from tenure.electors.candidates.ranking import is_random, is_standby, preemption_in, ranking
+from tenure.electors.candidates.roster import read_candidates
+from tenure.electors.candidates.values import CandidateInfo, Strategy, checked, checked_strategy
 from tenure.runtime import logs
 from tenure.runtime.errors import Indeterminate, Unavailable, UsageError
 
@@ -46,7 +47,7 @@ class Preference:
     preempt_after: arguments.Seconds | None = None
 
     def __post_init__(self) -> None:
-        candidates.checked(self.candidate("-", None))
+        checked(self.candidate("-", None))
         if self.strategy is None:
             for field, default in (("rank", 0), ("weight", 1), ("metadata", None), ("preempt_after", None)):
                 if getattr(self, field) != default:
@@ -55,7 +56,7 @@ class Preference:
                         f"pass a strategy such as tenure.strategic.RankedStrategy(), or omit {field}",
                     )
             return
-        candidates.checked_strategy(self.strategy)
+        checked_strategy(self.strategy)
         if self.preempt_after_s is not None and is_random(self.strategy):
             raise UsageError(
                 f"preempt_after cannot be used with {type(self.strategy).__name__}, under which no candidate is better",
@@ -148,19 +149,18 @@ class Campaign:
             timeout_s = min(request["wait_time"] + self._coordinator._backend.timeout_s, arguments.TIMEOUT_MAX_S)
             if self._aside is not None:
                 await self._wait_aside(self._aside, timeout_s)
-            await self._register(request, timeout_s)
-        return await self._coordinator.acquire_elected(self._name, strategy, **{**request, "node_id": self._node_id})
+            self._candidacy = self._new_candidacy(request, strategy)
+        lease: AsyncLease | None = await self._candidacy.acquire(request)
+        return lease
 
-    async def _register(self, request: Mapping[str, Any], timeout_s: float) -> None:
+    def _new_candidacy(self, request: Mapping[str, Any], strategy: Strategy) -> Candidacy:
         self._node_id = node_id = self._node_id or request["node_id"] or self._coordinator.node_id
         info = self._preference.candidate(node_id, (request["metadata"] or {}).get(WORKER_VERSION))
         # A dead leader's registration must not outlast its lease, and a leader only sees that a candidate is still
         # waiting when that candidate renews its registration, three times per TTL.
         after_s = self._preference.preempt_after_s
         ttl_s = min(request["lease_time"], TTL_S, TTL_S if after_s is None else max(TTL_MIN_S, 3 * after_s))
-        # An earlier process with this node id may have crashed. Its time as a candidate must not count for this one.
-        await self._coordinator.unregister_candidate(self._name, node_id, timeout=timeout_s)
-        self._candidacy = await self._coordinator.keep_candidate(self._name, info, ttl_s, timeout=timeout_s)
+        return Candidacy(self._coordinator, self._name, info, strategy, ttl_s)
 
     def withdraw(self) -> None:
         """Stop being a candidate. Call this before the release, so that the others do not wait for this process."""
@@ -178,7 +178,7 @@ class Campaign:
 
     async def _wait_aside(self, aside: _Aside, timeout_s: float) -> None:
         if aside.offered is None:
-            aside.offer(await self._coordinator.candidates(self._name, timeout=timeout_s))
+            aside.offer(await read_candidates(self._coordinator, self._name, timeout=timeout_s))
         elif not self._filling_in():
             return
         vacant_polls = 0
@@ -207,7 +207,7 @@ class Campaign:
                 await self._sleep_until(polled_at + max(POLL_S, pause_s))
                 polled_at = self._clock()
                 if aside := self._filling_in():
-                    ranked = ranking(strategy, await self._coordinator.candidates(self._name))
+                    ranked = ranking(strategy, await read_candidates(self._coordinator, self._name))
                     if aside.offer(info for info, _ in ranked if is_standby(info)):
                         self.withdraw()
                         return True
@@ -231,7 +231,7 @@ class Campaign:
 
     async def _preemption_in(self, strategy: Strategy, lease: AsyncLease, after_s: float, led_s: float) -> float | None:
         """Like ``preemption_in``, but also apply the backoff."""
-        view = await self._coordinator.candidates(self._name)
+        view = await read_candidates(self._coordinator, self._name)
         if (pause_s := preemption_in(strategy, view, lease.node_id, self._max_leaders, after_s)) is not None:
             return pause_s
         # The backoff comes from the history, so that it also applies to a process that has just been restarted.

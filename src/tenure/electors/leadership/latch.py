@@ -14,9 +14,9 @@ from typing import Any, Generic, ParamSpec, TypeVar, cast
 from tenure.core import arguments
 from tenure.core.api.coordinator import AnyCoordinator
 from tenure.core.api.lease import AsyncLease, Lease
-from tenure.core.candidates import Strategy
 from tenure.core.limits import RENEWED_LEASE_S
 from tenure.electors.callables import check_async, check_sync
+from tenure.electors.candidates.values import Strategy
 from tenure.electors.leadership.campaign import Preference
 from tenure.electors.leadership.loop import AsyncCallback, Leadership, LeaderWork, Role
 from tenure.electors.leadership.service import AsyncService, BlockingService, ServiceOwner, on_thread

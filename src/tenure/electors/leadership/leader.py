@@ -11,9 +11,9 @@ from typing import Any
 from tenure.core import arguments
 from tenure.core.api.coordinator import AnyCoordinator, AsyncBaseCoordinator, BaseCoordinator
 from tenure.core.api.lease import AsyncLease
-from tenure.core.candidates import Strategy
 from tenure.core.limits import RENEWED_LEASE_S
 from tenure.electors.callables import check_async, check_returned, check_sync
+from tenure.electors.candidates.values import Strategy
 from tenure.electors.leadership.campaign import Preference
 from tenure.electors.leadership.loop import Leadership, LeaderWork, Role
 from tenure.electors.leadership.service import AsyncService, BlockingService, FunctionExited, ServiceOwner, on_thread

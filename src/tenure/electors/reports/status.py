@@ -168,7 +168,8 @@ def _status(election: _Election, leases: Sequence[LeaseInfo], now: float) -> Ele
         state,
         entry.max_leaders,
         tuple(
-            LeaderInfo(each.node_id, each.token, each.slot, moment(now - each.age), each.expires_in) for each in leases
+            LeaderInfo(each.node_id, each.token, each.slot, moment(now - each.age), each.expires_in, each.metadata)
+            for each in leases
         ),
         tuple(sorted(standbys.elements())),
         _last_error(election),

@@ -50,6 +50,9 @@ class LeadingMixin(BlockingState):
         """
         return Leading(self, name, optional)
 
+    def _after_run(self, run: ElectorRun[Any]) -> None:
+        """Called when a run is over, and its lease has been released."""
+
 
 class LeaderElector(LeadingMixin):
     """Runs a function in the calling thread, but only if this process acquires the lease.
@@ -151,6 +154,7 @@ class LeaderElector(LeadingMixin):
                 _release(run, granted)
         finally:
             _release(run, granted)
+        self._after_run(run)
         return run
 
 
@@ -211,6 +215,7 @@ class Leading(Generic[L]):
         finally:
             _release(self._run, self._granted)
         self._finalizer.detach()
+        self._elector._after_run(self._run)
         if error is None:
             self._run.value()
 

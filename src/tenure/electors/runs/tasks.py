@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
-from typing import Generic, Literal, ParamSpec, TypeVar, cast, overload
+from typing import Any, Generic, Literal, ParamSpec, TypeVar, cast, overload
 
 from tenure.core.api.lease import AsyncLease
 from tenure.core.values import LeaderGroupState, LeaderState
@@ -93,6 +93,9 @@ class AsyncLeaderElector(AsyncState):
     async def _acquire(self, full_name: str) -> AsyncLease | None:
         return await self._aio.acquire(full_name, **self._request())
 
+    async def _after_run(self, run: ElectorRun[Any]) -> None:
+        """Called when a run is over, and its lease has been released."""
+
     async def _run(
         self, name: str, action: Callable[..., Awaitable[T]], args: tuple[object, ...], kwargs: dict[str, object]
     ) -> ElectorRun[T]:
@@ -109,6 +112,7 @@ class AsyncLeaderElector(AsyncState):
                     run.result_error = not_awaitable(action, awaitable)
 
         await lead(run, self._acquire, work, cancels=self._cancels)
+        await self._after_run(run)
         return run
 
 
@@ -178,6 +182,7 @@ class AsyncLeading(Generic[L]):
                 release_in_background(run, lease)
                 return
             await release_and_wait(run, lease)
+            await self._elector._after_run(run)
         except BaseException:
             self._abort()
             raise

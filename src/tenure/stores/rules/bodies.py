@@ -103,26 +103,6 @@ class FormerHolder(NamedTuple):
     stamp: Stamp
 
 
-class Candidate(NamedTuple):
-    """A candidate in a strategic election. ``id`` identifies the registration. Times use the store's clock.
-
-    See ``CandidateInfo.seen_at`` for ``seen``.
-    """
-
-    id: str
-    node: str
-    since: float
-    stamp: Stamp
-    weight: float
-    rank: int
-    metadata: str
-    last_start: float | None = None
-    last_end: float | None = None
-    completed: int = 0
-    failed: int = 0
-    seen: float | None = None
-
-
 class StoredEvent(NamedTuple):
     """An entry in a name's history, such as a grant or a release.
 
@@ -194,15 +174,13 @@ class Body:
 
 @dataclass(slots=True)
 class NameBody(Body):
-    """The holders, waiters, candidates and history of one lease name.
+    """The holders, waiters and history of one lease name.
 
     Attributes:
         token: the fencing token of the most recent grant.
         epoch: the epoch in which that grant was made, after its grace period had ended.
         turn: the interval within which the first waiter must take a free slot.
-        revision: a number that changes whenever the candidates change.
-        claimed: when a candidate first tried to claim the free lease.
-        elected: the fencing token of the last grant to a candidate.
+        watched: whether a client outside the queue wants to be notified of the next free slot.
         revocations: the tokens that each recent revocation affected, by revocation id.
         events: the most recent events, in the format of ``StoredEvent.line``.
         newest_event: the number of the most recent event.
@@ -216,10 +194,7 @@ class NameBody(Body):
     former: tuple[FormerHolder, ...] = ()
     waiters: tuple[StoredWaiter, ...] = ()
     turn: Stamp | None = None
-    candidates: tuple[Candidate, ...] = ()
-    revision: int = 0
-    claimed: float | None = None
-    elected: int = 0
+    watched: bool = False
     revocations: Mapping[str, list[int]] = field(default_factory=dict)
     events: tuple[str, ...] = ()
     newest_event: int = 0

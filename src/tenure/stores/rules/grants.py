@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import itertools
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final, Literal, NamedTuple
 
@@ -45,7 +44,6 @@ class Acquisition:
     Attributes:
         client: this process's id, which other processes on the machine use to release its leases if it dies. It is
             empty if that feature is disabled.
-        veto: a callback that can reject the grant even though a slot is free.
         tokens: the fencing tokens that earlier attempts may have written, each with the time and epoch in which it was
             chosen.
         queued: whether an attempt may have added this request to the queue of waiters.
@@ -57,7 +55,6 @@ class Acquisition:
     id: str
     spec: AcquireSpec
     client: str = ""
-    veto: Callable[[Draft[NameBody]], Refusal | None] | None = None
     tokens: dict[int, tuple[float, str]] = field(default_factory=dict)
     queued: bool = False
     slots: list[int] = field(default_factory=list)
@@ -180,7 +177,7 @@ class GrantRules:
                 mine = self._rules.with_options(mine, request.spec, request.client, draft.seen.epoch)
                 return update(body, mine._replace(stamp=self._documents.stamp(mine.lease_time)))
             self._abandon(body, mine)
-        refusal = self._refusal(request, draft) or (request.veto and request.veto(draft))
+        refusal = self._refusal(request, draft)
         if refusal and wait:
             request.queued = True
             waiters.join(draft, StoredWaiter(request.id, request.node, request.client))
@@ -227,12 +224,8 @@ class GrantRules:
             body.former = others
         body.token = mine.token
         body.epoch = draft.seen.epoch
-        body.claimed = None
         body.holders += (mine,)
         self._names.add_event(body, "granted", mine)
-        self._names.count(body, mine, "started")
-        if body.candidates:
-            body.elected = mine.token
         waiters.start_next_turn(documents, draft)
         # Notify the next waiter, which needs to see the new lease in order to time its expiry.
         waiters.wake_first(draft)

@@ -305,12 +305,6 @@ class LeaseRules:
         else:
             self.names.drop(body, entry, abort_after)
         self.names.add_event(body, "released", entry, outcome.name.lower())
-        if outcome is Outcome.COMPLETED:
-            self.names.count(body, entry, "completed")
-        elif outcome in (Outcome.FAILED, Outcome.LOST):
-            self.names.count(body, entry, "failed")
-        elif outcome is Outcome.PROCESS_ENDED:
-            self.names.count(body, entry, "died")
         waiters.start_next_turn(self.documents, draft)
 
     # Operations on the leases of other processes.

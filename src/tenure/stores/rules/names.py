@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable
-from typing import Final, Literal, TypeVar
+from typing import Final, TypeVar
 
 from tenure.core.arguments import read_metadata
 from tenure.core.values import EventKind, version_in
@@ -26,7 +26,7 @@ from tenure.stores.store import RECORDS, Seen
 
 NAMES: Final = "n/"
 EVENTS_KEPT: Final = 16
-# Once a document exceeds ``GROWTH_MAX_BYTES``, new holders and candidates are rejected. Once it exceeds
+# Once a document exceeds ``GROWTH_MAX_BYTES``, new holders are rejected. Once it exceeds
 # ``NOTES_MAX_BYTES``, so are new waiters and record writes. The remaining space is reserved for edits that must never
 # fail: renewals, releases, revocations and expirations.
 GROWTH_MAX_BYTES: Final = 160 * 1024
@@ -35,7 +35,6 @@ NOTES_MAX_BYTES: Final = 172 * 1024
 SETTLE_BATCH_SIZE: Final = 32
 
 T = TypeVar("T")
-Counter = Literal["started", "completed", "failed", "expired", "died"]
 
 
 class _Full(Exception):
@@ -122,37 +121,12 @@ class Names:
             body.former += (FormerHolder(entry.token, entry.slot, entry.max_leaders, abort_after or entry.stamp),)
 
     def prune(self, body: NameBody, spare: str = "") -> None:
-        """Remove expired holders and candidates, except for the holder whose acquisition id is ``spare``."""
+        """Remove expired holders, except for the holder whose acquisition id is ``spare``."""
         left = self._documents.left
         for entry in body.holders:
             if entry.id != spare and left(entry.stamp) <= 0:
                 self.drop(body, entry)
                 self.add_event(body, "vacated" if entry.ended else "expired", entry)
-                if not entry.ended:
-                    self.count(body, entry, "expired")
-        if body.candidates:
-            body.candidates = tuple(each for each in body.candidates if left(each.stamp) > 0)
-
-    def count(self, body: NameBody, entry: StoredHolder, counter: Counter) -> None:
-        """If the holder is a candidate, record that its run has started or how it has ended."""
-        for index, candidate in enumerate(body.candidates):
-            if candidate.node == entry.node:
-                now = self._documents.time_in(body)
-                if counter == "started":
-                    counted = candidate._replace(last_start=now, seen=now)
-                elif counter == "died":
-                    counted = candidate._replace(last_end=now, seen=None)
-                elif counter == "completed":
-                    counted = candidate._replace(last_end=now, completed=candidate.completed + 1)
-                else:
-                    # A client may see the lease expire before it sees the registration do so.
-                    seen = None if counter == "expired" else candidate.seen
-                    counted = candidate._replace(last_end=now, failed=candidate.failed + 1, seen=seen)
-                body.candidates = (*body.candidates[:index], counted, *body.candidates[index + 1 :])
-                self.revise(body)
-
-    def revise(self, body: NameBody) -> None:
-        body.revision = self._documents.number_after(body.revision)
 
     # Operations that make requests to the store.
 
@@ -229,6 +203,6 @@ def _written_by_others(key: str, record: RecordBody, writes: tuple[Unsettled, ..
 
 def _full(name: str) -> Unavailable:
     return refused(
-        f"the document for {name!r} has no room for more holders or candidates",
+        f"the document for {name!r} has no room for more holders",
         "use less metadata, or split the group over several names",
     )

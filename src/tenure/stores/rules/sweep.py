@@ -83,7 +83,7 @@ class Sweep:
         if isinstance(body, NameBody):
             names = self._rules.names
             names.prune(body)
-            if body.holders or body.candidates:
+            if body.holders:
                 return False
             if body.unsettled:
                 # Remove the holder from the store before invalidating its writes. The next sweep deletes the document.

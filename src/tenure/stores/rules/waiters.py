@@ -47,7 +47,7 @@ def wake_first(draft: Draft[NameBody]) -> None:
 def start_next_turn(documents: Documents, draft: Draft[NameBody]) -> None:
     """If a slot is free, reserve it for the first waiter and notify that waiter.
 
-    The candidates of a strategic election are not queued, so all of them are notified.
+    If any client waits outside the queue, all clients are notified.
     """
     body = draft.body
     if not has_free_slot(body):
@@ -56,5 +56,6 @@ def start_next_turn(documents: Documents, draft: Draft[NameBody]) -> None:
         expired = bool(body.events) and StoredEvent.parse(body.events[-1]).kind in ("expired", "vacated")
         body.turn = documents.stamp(TURN_AFTER_EXPIRY_S if expired else TURN_S)
     wake_first(draft)
-    if body.candidates:
+    if body.watched:
+        body.watched = False
         draft.wake = WAKE_ALL

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from functools import partial
 
-from tests.simulation.cluster.mutants import candidates, deaths, electors, impatient, leases, raft, records
+from tests.simulation.cluster.mutants import deaths, electors, impatient, leases, raft, records
 from tests.simulation.cluster.run import play
 from tests.simulation.mutant import Mutant
 
 PATCHES = {
     name: patch
-    for module in (leases, raft, records, candidates, electors, impatient, deaths)
+    for module in (leases, raft, records, electors, impatient, deaths)
     for name, patch in module.PATCHES.items()
 }
 _WORK_OF = {
@@ -106,9 +106,6 @@ FOUND_AT: dict[str, tuple[int, str]] = {
         25,
         r"Violation: the history .* the get of .* had already received version",
     ),
-    "claim against another view granted": (247, r"Violation: .* F4: granted against an outdated roster"),
-    "claim before its turn granted": (1, r"Violation: .* F4: granted before its turn"),
-    "counters wiped by registering again": (0, r"Violation: .* F5: counters were reset"),
     "action not cancelled when its lease is lost": (0, r"Violation: .* the action of .* was not notified \(rule 7\)"),
     "released before the action has ended": (0, r"Violation: .* still running after the call was cancelled"),
     "closed connection taken for a death": (0, _RECORDED),

@@ -2,24 +2,25 @@
 
 from __future__ import annotations
 
-import sys
-import weakref
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 from tenure.core import arguments
-from tenure.core.limits import TOKEN_MAX
+from tenure.core.limits import METADATA_MAX_BYTES, TOKEN_MAX
 from tenure.core.values import WORKER_VERSION
 from tenure.runtime.errors import UsageError
+
+# The rest of a lease's metadata is reserved for the candidate's other fields.
+CANDIDATE_METADATA_MAX_BYTES: Final = METADATA_MAX_BYTES - 512
+WEIGHT_MAX: Final = 1e17
 
 
 @dataclass(frozen=True, slots=True)
 class CandidateInfo:
     """A candidate in a strategic election.
 
-    The candidate supplies the first four fields. The backend maintains the others, so ``register_candidate`` ignores
-    them. Times are in seconds of cluster time, the backend's internal clock.
+    You supply the first four fields, and tenure maintains the others. Times are Unix timestamps on the backend's clock.
 
     Attributes:
         node_id: identifies the candidate. It is unique among the candidates for a lease name.
@@ -31,8 +32,8 @@ class CandidateInfo:
         last_completion: when the candidate last finished work under the lease, or None if it has not yet.
         success_count: the number of leases under which the work completed.
         failure_count: the number of leases that were lost or under which the work failed.
-        seen_at: the candidate's last sign of life, such as a renewal. None if it has let its turn pass or was found
-            dead since then, in which case the other candidates do not wait for it.
+        seen_at: the candidate's last sign of life, such as a renewal. None if it has let its turn pass since then, or
+            if its renewal is overdue, in which case the other candidates do not wait for it.
         leading: whether the candidate holds a slot of the lease.
     """
 
@@ -61,13 +62,10 @@ class Candidates:
 
     Attributes:
         name: the lease name, including any tenant prefix.
-        revision: increases with every change to the candidates, except renewals. It is 0 if there are none.
-        cluster_time: when the snapshot was taken, in seconds on the backend's internal clock.
-        last_token: the fencing token of the latest lease granted while the name had candidates, or 0.
+        revision: changes when a candidate registers or has finished a term as leader. It is 0 if there are none.
+        cluster_time: when the snapshot was taken, as a Unix timestamp on the backend's clock.
+        last_token: the highest fencing token that a current leader or one of these candidates has had, or 0.
         infos: the candidates.
-
-    Two snapshots with the same ``revision`` and the same length contain the same candidates and counters, because
-    within one revision candidates can only expire, and an expired candidate never returns.
     """
 
     name: str
@@ -123,47 +121,20 @@ def checked_strategy(strategy: object) -> None:
         )
 
 
-def checked(candidate: object) -> CandidateInfo:
+def checked(candidate: CandidateInfo) -> CandidateInfo:
     """Validate the fields that a candidate supplies. Raises UsageError if one is invalid."""
-    if not isinstance(candidate, CandidateInfo):
-        raise UsageError(f"info must be a CandidateInfo, got {type(candidate).__name__}", "pass CandidateInfo(node_id)")
     weight = candidate.weight
     rank = candidate.rank
     if isinstance(weight, bool) or not isinstance(weight, (int, float)):
         raise UsageError(f"weight must be a number, got {type(weight).__name__}", "pass 0 or more")
-    if not 0 <= weight <= sys.float_info.max:
-        raise UsageError(f"weight={arguments.shown(weight)} is out of range", "pass a finite number of at least 0")
+    if not 0 <= weight <= WEIGHT_MAX:
+        raise UsageError(f"weight={arguments.shown(weight)} is out of range", f"pass a number from 0 to {WEIGHT_MAX:g}")
     if isinstance(rank, bool) or not isinstance(rank, int) or abs(rank) > TOKEN_MAX:
         raise UsageError(f"rank={arguments.shown(rank)} is not a valid rank", "pass an int, of at most 53 bits")
-    arguments.metadata(candidate.metadata)
+    if (size := len(arguments.metadata(candidate.metadata))) > CANDIDATE_METADATA_MAX_BYTES:
+        raise UsageError(
+            f"metadata is too large ({size} bytes as JSON)",
+            f"reduce it to at most {CANDIDATE_METADATA_MAX_BYTES} bytes",
+        )
     arguments.node_id(candidate.node_id)
     return candidate
-
-
-class Candidacy:
-    """Keeps a candidate registered until it is closed or garbage-collected. Returned by ``keep_candidate``.
-
-    Attributes:
-        name: the lease name, including any tenant prefix.
-        node_id: the candidate's node id.
-    """
-
-    def __init__(self, name: str, node_id: str, end: Callable[[], object]) -> None:
-        self.name = name
-        self.node_id = node_id
-        self._finalizer = weakref.finalize(self, end)
-        self._finalizer.atexit = False
-
-    @property
-    def closed(self) -> bool:
-        return not self._finalizer.alive
-
-    def close(self) -> None:
-        """Unregister the candidate in the background. Calling this again has no effect."""
-        self._finalizer()
-
-    def __enter__(self) -> Candidacy:
-        return self
-
-    def __exit__(self, kind: object, error: object, trace: object) -> None:
-        self.close()

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tenure.core.ranking import preemption_in, turn_of
+from tenure.electors.candidates.ranking import preemption_in, turn_of
 from tenure.strategic import CandidateInfo, Candidates, RankedStrategy, ScoredStrategy
 
 pytestmark = pytest.mark.quick

@@ -1,6 +1,6 @@
 """The rules of strategic elections: whose turn it is to take a free slot, and which leader should give way.
 
-Every backend uses these functions. They do no I/O.
+These functions do no I/O.
 """
 
 from __future__ import annotations
@@ -8,7 +8,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from tenure.core.candidates import CandidateInfo, Candidates, ElectionResult, Strategy
+from tenure.core.values import LeaderGroupState
+from tenure.electors.candidates.values import CandidateInfo, Candidates, ElectionResult, Strategy
 from tenure.runtime.errors import UsageError
 
 
@@ -41,9 +42,11 @@ def ranking(strategy: Strategy, view: Candidates) -> list[tuple[CandidateInfo, f
     return [(by_node[node_id], score) for node_id, score in result.scores.items() if node_id in by_node]
 
 
-def free_slots(max_leaders: int, occupied: Sequence[int]) -> int:
-    """Return how many slots a request with ``max_leaders`` can get, given the ``max_leaders`` of each occupied slot."""
-    return max(0, min([max_leaders, *occupied]) - len(occupied))
+def free_slots(max_leaders: int, state: LeaderGroupState) -> int:
+    """Return how many slots a request with ``max_leaders`` can get. The smallest limit among the holders applies."""
+    if state.max_leaders is None or state.available_slots is None:
+        return max_leaders
+    return max(0, state.available_slots - max(0, state.max_leaders - max_leaders))
 
 
 def turn_of(strategy: Strategy, view: Candidates, node_id: str, free: int) -> ClaimTurn | None:
