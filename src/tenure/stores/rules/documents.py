@@ -158,6 +158,43 @@ def _apply(edits: list[_Edit], body: B, seen: Seen) -> tuple[Draft[B], list[_Out
     return combined, outcomes
 
 
+@dataclass(slots=True)
+class _Combined:
+    """The edits that one task is writing together, and what it knows about their document.
+
+    Attributes:
+        own: the task's own edit.
+        body: the decoded form of ``seen``, if it is known.
+        fresh: whether ``seen`` is recent enough to confirm edits that change nothing.
+    """
+
+    key: str
+    own: _Edit
+    edits: list[_Edit]
+    race: Race
+    seen: Seen
+    body: Body | None
+    fresh: bool = False
+
+    def keep_pending(self) -> bool:
+        """Drop the edits that have finished or that another task has claimed, and return whether any are left."""
+        self.edits = [each for each in self.edits if each.combiner is self.own and not each.done]
+        return bool(self.edits)
+
+    def saw(self, seen: Seen) -> None:
+        self.seen = seen
+        self.body = None
+        self.fresh = True
+
+    def finish(self, outcomes: list[_Outcome], body: Body, began: float, *, blocked: bool = False) -> None:
+        """Deliver the outcomes. If the write was ``blocked``, fail only the edits that the fence concerns."""
+        for each, outcome in zip(self.edits, outcomes, strict=True):
+            if each.combiner is self.own and (outcome.fenced or not blocked):
+                each.finish(
+                    Changed(outcome.value, body, self.seen.epoch, began), Blocked() if blocked else outcome.error
+                )
+
+
 class Documents:
     """One process's access to the documents, with its cache and its estimate of the store's clock.
 
@@ -402,60 +439,69 @@ class Documents:
 
     def _write_combined(self, kind: type[B], key: str, edits: list[_Edit]) -> Rule[None]:
         """Write the edits in a combined swap, retrying until each is finished or has been claimed by another task."""
-        own_edit = edits[0]
         seen, cached = self._cache.pop(key, None) or (Seen(None, None, None, self.epoch or ""), None)
-        before = cached if isinstance(cached, kind) else None
-        race = Race(min([each.pause_max_s for each in edits]))
-        fresh = False
-        while edits := [each for each in edits if each.combiner is own_edit and not each.done]:
+        combined = _Combined(key, edits[0], edits, Race(min([each.pause_max_s for each in edits])), seen, cached)
+        while combined.keep_pending():
             if self.reading_age() > CLOCK_READING_MAX_AGE_S:
-                seen = yield from self.read(key)
-                before = None
-                fresh = True
-                continue
-            began = self.clock()
-            before = before or decode(kind, key, seen.value)
-            draft, outcomes = _apply(edits, before, seen)
-            if not draft.force and seen.version in self._unanswered.get(key, ()):
-                # An earlier write that expects this version may still be applied, which would invalidate these results.
-                # Writing a new version makes that conditional write fail.
-                draft = Draft(copy(before), seen, force=True)
-            if draft.force:
-                if (yield from self.pause_for_priority(key, before, race)):
-                    fresh = False
-                    continue
-                try:
-                    swap = self.write(key, draft, COMBINED_MAX_BYTES if len(edits) > 1 else DOCUMENT_MAX_BYTES)
-                except Unavailable:
-                    if len(edits) == 1:
-                        raise
-                    del edits[len(edits) // 2 :]
-                    continue
-                writers = [each for each, outcome in zip(edits, outcomes, strict=True) if outcome.writes]
-                done, seen = yield from self._send(swap, race, writers)
-            elif not (done := fresh):
-                seen = yield from self.read(key)
-            for each, outcome in zip(edits, outcomes, strict=True):
-                if each.combiner is own_edit and (done or (seen.blocked and outcome.fenced)):
-                    each.finish(
-                        Changed(outcome.value, draft.body, seen.epoch, began), outcome.error if done else Blocked()
-                    )
-            if done:
-                entry: tuple[Seen, Body] = (seen, draft.body)
-                _remember(self._cache, key, entry)
-            late = []
-            if draft.force and not done and not own_edit.done:
-                # If another task in this process has taken over the key, queue up again instead of competing with that
-                # task.
-                yield Turn(key)
-                # Include the edits that have arrived since, so that a renewal does not have to wait for these retries.
-                # The last response predates those edits, so it cannot confirm their results.
-                late = self._claim_edits(key, own_edit, COMBINED_MAX - len(edits))
-            edits += late
-            race.pause_max_s = min([race.pause_max_s, *(each.pause_max_s for each in late)])
-            seen = seen._replace(blocked=False) if seen.blocked else seen
-            before = None
-            fresh = not late
+                combined.saw((yield from self.read(key)))
+            else:
+                yield from self._try_edits(kind, combined)
+
+    def _try_edits(self, kind: type[B], combined: _Combined) -> Rule[None]:
+        """Apply the edits to the last known version of the document, and finish them if the store confirms that."""
+        key = combined.key
+        began = self.clock()
+        before = combined.body if isinstance(combined.body, kind) else decode(kind, key, combined.seen.value)
+        combined.body = before
+        draft, outcomes = _apply(combined.edits, before, combined.seen)
+        if not draft.force and combined.seen.version in self._unanswered.get(key, ()):
+            # An earlier write that expects this version may still be applied, which would invalidate these results.
+            # Writing a new version makes that conditional write fail.
+            draft = Draft(copy(before), combined.seen, force=True)
+        if not draft.force:
+            confirmed = combined.fresh
+            if not confirmed:
+                combined.saw((yield from self.read(key)))
+        elif (yield from self.pause_for_priority(key, before, combined.race)):
+            confirmed = combined.fresh = False
+        else:
+            confirmed = yield from self._try_swap(combined, draft, outcomes, began)
+        if confirmed:
+            combined.finish(outcomes, draft.body, began)
+            entry: tuple[Seen, Body] = (combined.seen, draft.body)
+            _remember(self._cache, key, entry)
+
+    def _try_swap(self, combined: _Combined, draft: Draft[B], outcomes: list[_Outcome], began: float) -> Rule[bool]:
+        """Write the draft and return True, or prepare ``combined`` for the next attempt."""
+        edits = combined.edits
+        try:
+            swap = self.write(combined.key, draft, COMBINED_MAX_BYTES if len(edits) > 1 else DOCUMENT_MAX_BYTES)
+        except Unavailable:
+            if len(edits) == 1:
+                raise
+            del edits[len(edits) // 2 :]
+            return False
+        writers = [each for each, outcome in zip(edits, outcomes, strict=True) if outcome.writes]
+        swapped, seen = yield from self._send(swap, combined.race, writers)
+        combined.saw(seen)
+        if swapped:
+            return True
+        if seen.blocked:
+            combined.finish(outcomes, draft.body, began, blocked=True)
+            combined.saw(seen._replace(blocked=False))
+        if not combined.own.done:
+            yield from self._queue_again(combined)
+        return False
+
+    def _queue_again(self, combined: _Combined) -> Rule[None]:
+        # If another task in this process has taken over the key, wait for it instead of competing with it.
+        yield Turn(combined.key)
+        # Include the edits that have arrived since, so that a renewal does not have to wait for these retries. The last
+        # response predates those edits, so it cannot confirm their results.
+        for late in self._claim_edits(combined.key, combined.own, COMBINED_MAX - len(combined.edits)):
+            combined.edits.append(late)
+            combined.race.pause_max_s = min(combined.race.pause_max_s, late.pause_max_s)
+            combined.fresh = False
 
     def _send(self, swap: Swap, race: Race, writers: list[_Edit]) -> Rule[tuple[bool, Seen]]:
         """Send a conditional write, and keep it in ``_unanswered`` until a response arrives."""
