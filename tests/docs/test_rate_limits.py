@@ -34,11 +34,11 @@ def test_whole_loop_waits_for_retry_after_and_a_declined_card_is_tried_again(tmp
             jobs.retry("billing", run.id)
         shop.start_worker()
         eventually(lambda: shop.stripe.charged() == shop.customers[:-1], 90, "the other customers are charged")
-        eventually(lambda: list(jobs.runs("billing", state="failed")), 90, "one item has failed")
-        (declined,) = jobs.runs("billing", state="failed")
+        eventually(lambda: not list(jobs.runs("billing")), 90, "all runs have finished")
+        assert [run.error for run in jobs.runs("billing", state="cancelled")] == ["card_declined"]
 
         shop.stripe.declined = set()
-        shop.reader.run(f"tenure jobs resolve billing {declined.id} --not-done --new-key --yes")
+        jobs.run_now("billing")
         shop.wait_until_billed(shop.customers)
 
 

@@ -21,15 +21,25 @@ class Customer(models.Model):
     id = models.UUIDField(primary_key=True, default=uuid.uuid4)
     stripe_id = models.CharField(max_length=40)
     email = models.EmailField()
+
+class Invoice(models.Model):
+    customer = models.ForeignKey(Customer, models.CASCADE)
+    amount = models.IntegerField(default=900)
+    paid = models.BooleanField(default=False)
 """
 PREPARE = """
 import os, django; django.setup()
 from django.core.management import call_command
-from shop.models import Customer
+from shop.models import Customer, Invoice
 
 call_command("migrate", run_syncdb=True, verbosity=0)
 numbers = range(int(os.environ["CUSTOMERS"]))
 Customer.objects.bulk_create(Customer(stripe_id=f"cus_{n:04}", email=f"{n}@example.com") for n in numbers)
+
+def issue_invoices():
+    Invoice.objects.bulk_create(Invoice(customer=each) for each in Customer.objects.all())
+
+issue_invoices()
 """
 BILL_AND_WELCOME = """
 from datetime import timedelta
@@ -51,6 +61,7 @@ with JobDriver(bill) as driver:
         driver.advance(driver.coordinator.jobs.state("billing").next_run - driver.now() + timedelta(days=20))
         driver.coordinator.jobs.run_now("billing")
         driver.advance(60)
+        issue_invoices()
 """
 
 
@@ -68,7 +79,7 @@ def servers_of(project: Path, settings: str, **variables: str) -> Servers:
 
 @pytest.mark.quick
 def test_examples_are_short() -> None:
-    assert len(FILES["billing"].splitlines()) <= 15
+    assert len([line for line in FILES["billing"].splitlines() if line]) <= 17
     added_to_the_view = [line for line in FILES["sign_up"].splitlines() if "mail.submit" in line]
     assert len([line for line in FILES["welcome"].splitlines() if line] + added_to_the_view) <= 8
 
@@ -76,6 +87,7 @@ def test_examples_are_short() -> None:
 def test_customers_are_billed_and_a_reminder_follows_the_welcome_mail_after_three_days(project: Path) -> None:
     with running_stripe() as stripe, MailServer() as mail:
         mail.start()
+        stripe.declined = {"cus_0004"}
         mail.faults = ["busy", "early_close"]
         smtp = "django.core.mail.backends.smtp.EmailBackend"
         settings = f"EMAIL_BACKEND, EMAIL_HOST, EMAIL_PORT = {smtp!r}, '127.0.0.1', {mail.port}"
@@ -84,4 +96,4 @@ def test_customers_are_billed_and_a_reminder_follows_the_welcome_mail_after_thre
         assert "open: ['scheduled']\nopen: []\n" in printed
         assert not mail.faults
         assert [each[:2] for each in mail.mails] == [("0@example.com", "Welcome"), ("0@example.com", "Any questions?")]
-        assert stripe.charged() == [f"cus_{number:04}" for number in range(5) for month in range(2)]
+        assert stripe.charged() == [f"cus_{number:04}" for number in range(4) for month in range(2)]

@@ -69,20 +69,27 @@ from types import SimpleNamespace
 
 from tenure.testing import JobDriver, every_crash
 
-async def customer_ids(above, limit):
-    return [customer for customer in customers if customer > above]
+async def unpaid_invoice_ids(above, limit):
+    return [invoice for invoice in unpaid if invoice > above]
 
-database, customers = SimpleNamespace(customer_ids=customer_ids), []
+async def order_for(invoice):
+    return {"customer": f"cus_{invoice}", "amount": 900, "currency": "usd"}
+
+async def mark_paid(invoice):
+    unpaid[:] = [each for each in unpaid if each != invoice]
+
+unpaid = []
+database = SimpleNamespace(unpaid_invoice_ids=unpaid_invoice_ids, order_for=order_for, mark_paid=mark_paid)
 
 def check():
     from nightly import charge_each
 
     for number, crash in enumerate(every_crash()):
-        customers[:] = [f"cus_{number}_{each}" for each in "ab"]
+        unpaid[:] = [2 * number + 1, 2 * number + 2]
+        print("expected", *(f"cus_{invoice}" for invoice in unpaid))
         with JobDriver(charge_each, crash) as driver:
             driver.advance(2 * 24 * 3600)
             assert not driver.coordinator.jobs.state("nightly").open, crash
-        print("expected", *customers * 2)
 """
 
 
