@@ -227,6 +227,12 @@ def test_resolve_all_applies_only_to_given_step(tenure_coordinator: tenure.Coord
     assert [job.run(id, "unused").state for id in "abc"] == ["done", "in_doubt", "done"]
 
 
+def test_cancelling_by_state_asks_first(tenure_coordinator: tenure.Coordinator, jobs: Command) -> None:
+    tenure.job(tenure_coordinator, "cli-ask")(lambda run: None).submit_many([("a",), ("b",)])
+    assert "2 runs would be cancelled" in jobs("cancel cli-ask --state ready", 2)
+    assert sorted(jobs("cancel cli-ask --state ready --yes --json")["cancelled"]) == ["a", "b"]
+
+
 def test_cancel_continues_after_error_for_one_run(tenure_coordinator: tenure.Coordinator, jobs: Command) -> None:
     job = tenure.job(tenure_coordinator, "cli-partly")(lambda run: None)
     job.run("a")

@@ -274,7 +274,7 @@ def test_command_line_cancels_a_run_in_the_outbox(shop: Shop, store: tenure.Coor
     job.run("registers the job")
     submit(shop, job, "a")
     command = [sys.executable, "-m", "tenure", "jobs", "cancel", "job", selection, "--connect", f"{shop.url}&grace=0"]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    done = subprocess.run([*command, "--yes"], capture_output=True, text=True, check=False)
     assert done.stdout == "a is cancelled\n", done.stderr
 
 

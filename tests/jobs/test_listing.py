@@ -12,6 +12,7 @@ from tenure.core.index import TAKE_MAX, Indexed
 from tenure.jobs import ItemCounts, NonRetryableError, Run, sweep
 from tenure.jobs.admin import status
 from tenure.jobs.admin.health import NO_WORKER_S
+from tenure.jobs.admin.status import read_failures
 from tenure.jobs.model import states as machine
 from tenure.jobs.model.records import Owner
 from tenure.jobs.storage import JobStorage
@@ -166,3 +167,17 @@ def test_failure_that_is_only_kept_as_an_example_is_shown(
     for state in (tenure_fake.jobs.run("job", "a:1"), tenure_fake.jobs.item("job", 1)):
         assert state is not None
         assert (state.id, state.state, "in bill" in str(state.traceback)) == ("a:1", "cancelled", True)
+
+
+def test_limited_list_of_failures_reads_only_recent_runs(tenure_fake: FakeCoordinator) -> None:
+    job = tenure.job(tenure_fake, "job", max_attempts=1)(lambda run: 1 / 0)
+    for number in range(30):
+        job.run(number)
+        tenure_fake.jobs.cancel("job", number)
+        tenure_fake.clock.advance(300)
+
+    def listed(limit: int) -> list[int]:
+        return [int(each.id) for each in without_loop(read_failures(JobStorage(tenure_fake), "job", limit))]
+
+    assert listed(3) == [29, 28, 27]
+    assert listed(100) == list(reversed(range(30)))

@@ -83,7 +83,7 @@ def failures(coordinator: Coordinator, args: argparse.Namespace) -> int:
 
 
 def confirm(args: argparse.Namespace, effect: str, alternative: str) -> None:
-    """Ask before a command repeats side effects. Raises UsageError unless the operator agrees or has passed --yes."""
+    """Ask before a command repeats or drops work. Raises UsageError unless the operator agrees or passes --yes."""
     if args.yes:
         return
     if sys.stdin is None or not sys.stdin.isatty():
@@ -295,4 +295,11 @@ def cancel(coordinator: Coordinator, args: argparse.Namespace) -> int:
         unknown = run.doubt is not None or run.state == "running"
         return f"{run.id} is cancelled" + ". Use 'tenure jobs show' to check for unfinished steps" * unknown
 
-    return _apply(coordinator, args, _selected(coordinator, args, "failed", "state"), "cancelled", command, line)
+    runs = _selected(coordinator, args, "failed", "state")
+    if runs and not args.ids:
+        confirm(
+            args,
+            f"{len(runs)} run{'s' * (len(runs) != 1)} would be cancelled, and the remaining work left undone",
+            f"check them with 'tenure jobs list {args.job} --state {runs[0].state}', and cancel them by id",
+        )
+    return _apply(coordinator, args, runs, "cancelled", command, line)

@@ -79,7 +79,7 @@ ARGUMENTS: dict[str, tuple[str, dict[str, Any]]] = {
         "--below",
         {"type": int, "metavar": "N", "help": "pause only the workers with a lower version of the job"},
     ),
-    "--yes": _flag("--yes", "do not ask before repeating side effects"),
+    "--yes": _flag("--yes", "do not ask for confirmation"),
     "--force": _flag("--force", "start an old loop even if it may repeat items whose outcomes have expired"),
     "--again": _flag("--again", "have the next loop repeat one done item, with new idempotency keys"),
     "--due": ("--due", {"metavar": "TIME", "help": "make up this skipped time, such as 2026-01-01T02:00:00Z"}),
@@ -467,7 +467,7 @@ ACTIONS = {
         job_runs.rerun,
     ),
     "cancel": _action(
-        "JOB [ID...] --failed --open-state",
+        "JOB [ID...] --failed --open-state --yes",
         "cancel runs permanently",
         "Cancel open runs permanently. A running attempt does not start any further step or item.",
         "cancel billing 2026-01-01T02:00:00Z",

@@ -87,7 +87,7 @@ function failureRow(name, group) {
     group.more > 0 && h("small", `And ${number(group.more)} more with the same traceback that day: `, group.others.map((id, place) => [place > 0 && ", ", runLink(id)]), group.more > group.others.length && ", …"));
 }
 
-// The server reads all of the job's runs for this list, so it is loaded on request instead of being polled.
+// The server reads thousands of runs for this list, so it is loaded on request instead of being polled.
 async function failuresTab(name = "") {
   const query = String(new URLSearchParams({ name, search: get("failure-search")?.value ?? "", utc_offset: -new Date().getTimezoneOffset() }));
   if (failureList.query !== query || app.place !== `failures/${name}`) Object.assign(failureList, { answer: await callApi(`api/failures?${query}`), query });
@@ -106,5 +106,6 @@ async function failuresTab(name = "") {
     [...days].map(([day, rows]) => h("section", { "data-key": day }, h("h2", day), h("ol.card.failures", rows))),
     !found && h("div.card", total ? empty("No failure matches", "Change the search.") : empty("No failures", "A failure stays listed here even after later runs have succeeded.")),
     found > groups.length && h("p.note", `The newest ${groups.length} of ${number(found)} are shown. Search to find the others.`),
+    h("p.soft", "This list covers about 2,000 runs in each state. ", h("code", `tenure jobs failures ${name}`), " reads them all."),
   ] };
 }

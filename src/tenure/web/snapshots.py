@@ -25,6 +25,8 @@ from tenure.web.responses import ROWS_MAX
 
 T = TypeVar("T")
 
+# The list of failures reads about this many runs in each state, as page.runs.js tells the user.
+FAILURES_READ: Final = 2000
 MIN_AGE_S: Final = 0.5
 # On a store, a snapshot is cached for at least this many poll intervals.
 MIN_AGE_POLL_INTERVALS: Final = 2
@@ -144,7 +146,7 @@ class Snapshots:
         return Cache(self._coordinator, lambda: read_name(self._coordinator, name), TIME_FRACTION_MAX)
 
     def _failures_cache(self, name: str) -> Cache[list[RunFailure]]:
-        return Cache(self._coordinator, lambda: read_failures(self.storage, name), TIME_FRACTION_MAX)
+        return Cache(self._coordinator, lambda: read_failures(self.storage, name, FAILURES_READ), TIME_FRACTION_MAX)
 
     def _item_counts_cache(self, name: str) -> Cache[dict[str, ItemCounts]]:
         async def read() -> dict[str, ItemCounts]:

@@ -460,13 +460,15 @@ def _item_counts(loop: LoopProgress, items: Sequence[StoredRun]) -> ItemCounts:
     return ItemCounts(skipped=loop.skipped, **counts)
 
 
-async def read_failures(storage: JobStorage, name: str) -> list[RunFailure]:
-    """Return the last failure of each stored run, newest first. This reads all of the job's runs."""
+async def read_failures(storage: JobStorage, name: str, limit: float = math.inf) -> list[RunFailure]:
+    """Return the last failure of each stored run, newest first. This reads about ``limit`` runs of each queue."""
     # Celery beat and APScheduler entries have a history but no run records.
     history = await storage.read(JobHistory, name) or JobHistory()
     found = _failures_in(name, history)
-    opened = [run for job in (await listing.open_runs(storage, name_slot(name))).values() for run in job.runs]
-    for run in [*await listing.finished_runs(storage, name_slot(name)), *opened]:
+    opened = [
+        run for job in (await listing.open_runs(storage, name_slot(name), limit=limit)).values() for run in job.runs
+    ]
+    for run in [*await listing.finished_runs(storage, name_slot(name), limit), *opened]:
         found.update((run.id, last) for last in _failures_of(run)[-1:])
     return sorted(found.values(), key=lambda each: (each.at, each.id), reverse=True)
 

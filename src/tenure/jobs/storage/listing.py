@@ -16,6 +16,7 @@ from tenure.jobs.storage import JobStorage, UnreadableRecords, keys, queues, rea
 
 # How often a listing reads the queues that keep changing.
 PASSES_MAX: Final = 3
+RECENT_S: Final = (10, 100, 1000, 10_000, 100_000)
 
 
 @dataclass
@@ -121,11 +122,31 @@ async def without_dead_owners(storage: JobStorage, runs: list[StoredRun]) -> lis
     ]
 
 
-async def finished_runs(storage: JobStorage, job: str) -> list[StoredRun]:
-    """Return the finished runs whose details are stored, oldest first. Of the items, only those that were retried."""
+async def finished_runs(storage: JobStorage, job: str, limit: float = math.inf) -> list[StoredRun]:
+    """Return the finished runs whose details are stored, oldest first. Of the items, only those that were retried.
+
+    Of a shelf with more than ``limit`` runs, only about that many recent ones are read.
+    """
     shelves: tuple[queues.Shelf, ...] = ("example", "run", "scheduled", "retried")
-    found = {run.id: run for shelf in shelves async for run in storage.runs(queues.kept(job, shelf))}
+    entries = [each for shelf in shelves for each in await _recent(storage, queues.kept(job, shelf), limit)]
+    found = {run.id: run for run in readable_runs((each.key, each.record) for each in entries)}
     return sorted(found.values(), key=lambda run: run.ended or 0.0)
+
+
+async def _recent(storage: JobStorage, queue: str, limit: float) -> list[Indexed]:
+    """The index can only be read forwards, so go back in growing periods until there are enough records."""
+    found: list[Indexed] = []
+    until = math.inf
+    for age_s in (*RECENT_S, math.inf) if limit < math.inf else (math.inf,):
+        since = queues.micros(max(0.0, storage.now() - age_s))
+        async for page in storage.index_pages(queue, since):
+            found += [each for each in page if each.time < until]
+            if len(found) >= limit:
+                return found
+            if page[-1].time >= until:
+                break
+        until = since
+    return found
 
 
 async def troubled_items(storage: JobStorage, job: str, since: float, limit: int) -> list[StoredRun]:
