@@ -232,8 +232,7 @@ class LeaseFeed:
     def store(self, page: EventPage) -> None:
         items = [each for each in page[0] if isinstance(each, WatchGap) or is_listed(each.name, self._prefix)]
         # Assign both in one statement, so that Ctrl-C cannot leave the page and the position inconsistent.
-        self._page = deque(items)
-        self._position = page[1]
+        self._page, self._position = deque(items), page[1]
         if not self._page:
             self.sequence = self._position
 
