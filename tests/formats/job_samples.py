@@ -14,6 +14,7 @@ from uuid import UUID
 from zoneinfo import ZoneInfo
 
 from tenure.jobs.model import records as r
+from tenure.jobs.model.brake import Brake
 from tenure.jobs.model.codec import Stored, encode
 
 STORED = Path(__file__).with_name("jobs.json")
@@ -59,7 +60,7 @@ RUN = r.StoredRun(
     error="ValueError: why",
     traceback=FAILURE.traceback,
     failures=[FAILURE],
-    origin=r.Origin(True, True, 1000, True, 900, True, 1.25, 1.75, f"00-{1:032x}-{2:016x}-01", True),
+    origin=r.Origin(True, True, 1000, True, 900, True, 1.25, 1.75, f"00-{1:032x}-{2:016x}-01", True, 1000),
     execution=r.Execution(2.5, 7.5, "host:1", 7, has_hung=True),
     first_revision=3,
     loop=r.LoopProgress(
@@ -70,10 +71,10 @@ RUN = r.StoredRun(
         skipped=1,
         unfinished=2,
         cancelled=1,
-        misses=1,
-        pauses=1,
+        brake=Brake(9.5, 10, 1),
+        progressed_at=8.25,
+        met_since=1.25,
         deaths=2,
-        slowed=True,
         cleaned=True,
         rerun_at=11.25,
         counted_through=3,
@@ -83,12 +84,18 @@ RUN = r.StoredRun(
 )
 # A real run never has all of these fields at once.
 RUN = replace(
-    RUN, wake_at=ITEM.wake_at, seen=ITEM.seen, work=replace(ITEM.work, held=True, key_salt="5a"), item=ITEM.item
+    RUN,
+    wake_at=ITEM.wake_at,
+    seen=ITEM.seen,
+    work=replace(ITEM.work, held=True, key_salt="5a", checked_until=3.5),
+    item=ITEM.item,
 )
 SUMMARY = r.Summary("night", "failed", 10.5, 2.5, 1000, "host:1", 7, 4, "ValueError: why", 2, 1, 1)
 SAMPLES: list[Stored] = [
     RUN,
-    r.Resolution(True, "operator", {"id": 1}, result_missing=True, new_key=True, run="job/run/billing/night"),
+    r.Resolution(
+        True, "operator", {"id": 1}, result_missing=True, new_key=True, run="job/run/billing/night", later_steps=True
+    ),
     r.Duplicate("billing", "night:4", "mail", "k2", INTENT, 11.5),
     r.Registration(
         "billing",
@@ -106,10 +113,10 @@ SAMPLES: list[Stored] = [
         "item",
     ),
     r.Control([r.Pause(100, 200), r.Pause(900)], 2, 3000, ["night"], [100], 4.5),
-    r.Cursor(1000, 2000, 3000, "night", [r.Skip(100, 200, "paused", 0.5)]),
-    r.JobHistory([SUMMARY], r.Streak(2, FAILURE, r.Failure(10.5, "again"), over=True), 11.5),
+    r.Cursor(1000, 2000, 3000, "night", [r.Skip(100, 200, "paused", 0.5, True)], 900, 1100, 50),
+    r.JobHistory([SUMMARY], r.Streak(2, FAILURE, r.Failure(10.5, "again"), over=True), 11.5, 1000, 1.25),
     r.Swept(12.5, 2.5),
-    r.RetryPause(12.5, 10, 1),
+    Brake(12.5, 10, 1),
     r.WorkerRecord(OWNER, "host:1", {"billing": 2}, 77, {"mail": 20}),
     r.IncidentLog([3], 3.5, r.LostPeriod(0.5, 4.5, 4, 5.5, copy=True), [r.LostPeriod(1.5, 2.5, 3, 3.5, copy=True)]),
 ]

@@ -12,16 +12,14 @@ import pytest
 
 import tenure
 from tenure.jobs import ItemCounts, Job, Run
-from tenure.jobs.attempt.loop import PAUSE_AFTER_DEATHS, PAUSE_MAX_S
+from tenure.jobs.attempt.loop import PAUSE_AFTER_DEATHS
 from tenure.jobs.execution.items import RATE_SLACK_S
-from tenure.jobs.model.records import Failure
-from tenure.jobs.model.states import DEATHS_MAX, SUSPICIOUS_DEATHS
-from tenure.jobs.storage import JobStorage, keys
+from tenure.jobs.model.brake import PAUSE_MAX_S
+from tenure.jobs.model.states import DEATHS_MAX
 from tenure.recipes import Limit
-from tenure.runtime.steps import without_loop
 from tenure.testing import Crash, FakeCoordinator, JobDriver, every_crash
-from tests.jobs.support_jobs import DAY, QUICK, Killed, Service, crash, kill, pages, states, stored, sweep_now
-from tests.jobs.support_schedules import NEVER
+from tests.jobs.support_jobs import DAY, QUICK, Killed, Service, crash, kill, pages, states, sweep_now
+from tests.jobs.support_schedules import NEVER, Timeline, problem_ids
 from tests.support import eventually
 
 pytestmark = pytest.mark.quick
@@ -147,6 +145,43 @@ def test_item_does_not_expire_while_scheduled_loops_cannot_meet_it(tenure_fake: 
         items.remove(2)
         driver.advance(250)
         assert (tenure_fake.jobs.item("job", 2), service.effects) == (None, Counter([1, 2]))
+
+
+@pytest.mark.shows("M22")
+@pytest.mark.parametrize("other", ["nothing", "extra run", "submitted run", "backfill", "empty loop", "later time"])
+def test_only_the_loop_of_a_later_time_lets_an_item_expire(tenure_fake: FakeCoordinator, other: str) -> None:
+    Timeline(tenure_fake, 100)
+    jobs = tenure_fake.jobs
+    service = Service()
+    items = [1]
+    with JobDriver(
+        job := looping(tenure_fake, items, service.charge, once_per="item", every=100, retention=10)
+    ) as driver:
+        tenure_fake.clock.advance(200)
+        driver.advance(20)
+        items[:] = [] if other == "empty loop" else [2]
+        if other in ("extra run", "backfill"):
+            jobs.run_now("job", jobs.state("job").skipped[0].first if other == "backfill" else None, force=True)
+        elif other == "submitted run":
+            job.submit("a")
+        driver.advance(100 if other in ("empty loop", "later time") else 20)
+        sweep_now(job)
+        items[:] = [1]
+        jobs.run_now("job")
+        driver.advance(0)
+    assert service.effects[1] == (2 if other == "later time" else 1)
+
+
+@pytest.mark.shows("M22")
+def test_arguments_are_refused_if_they_do_not_tell_items_apart(tenure_local: tenure.Coordinator) -> None:
+    job = looping(tenure_local, [1], refuse, once_per="item")
+    job.submit("registers the job")
+    submitters: list[Any] = [job.submit, job.run, lambda *entry: job.submit_many([entry])]
+    for submit in (*submitters, lambda *entry: tenure_local.jobs.submit("job", *entry)):
+        with pytest.raises(tenure.UsageError, match=r"tenant.*into the item"):
+            submit("a", "acme")
+    looping(tenure_local, [1], refuse).submit("from an earlier release", "acme")
+    assert job.run("from an earlier release").state == "failed"
 
 
 @pytest.mark.parametrize("once_per", [None, "customer"])
@@ -340,25 +375,6 @@ def test_later_run_takes_the_items_that_a_cancelled_loop_left(coordinator: tenur
     assert service.effects == Counter([1, -1, 2, -2, 3, -3] + ([1, -1, 2] if once_per == "run" else []))
 
 
-def test_loop_whose_workers_keep_dying_does_not_wait_for_the_retries_of_another(
-    tenure_local: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Deaths during that wait would count against the loop, and finally fail it."""
-    monkeypatch.setattr("tenure.jobs.execution.items.LEASE_WAIT_S", 3600.0)
-    job = tenure.job(tenure_local, "job", each=pages([1]), once_per="run")(lambda run, item: None)
-    job.submit("a")
-    loop = stored(tenure_local)
-    loop.work.deaths, loop.failures = SUSPICIOUS_DEATHS, [Failure(loop.created, "its worker died")]
-    without_loop(JobStorage(tenure_local).save(loop))
-    lease = without_loop(JobStorage(tenure_local).acquire(keys.retries_lease_name("job"), 600.0))
-    assert lease is not None
-    with job:
-        try:
-            eventually(lambda: stored(tenure_local).finished, 30)
-        finally:
-            lease.release()
-
-
 def test_item_cancelled_by_id_is_skipped_and_retry_says_what_to_do(tenure_local: tenure.Coordinator) -> None:
     calls: list[str] = []
 
@@ -418,7 +434,10 @@ def failed_and_retried(coordinator: tenure.Coordinator, count: int) -> None:
 
 @pytest.mark.shows("L11")
 @with_and_without_cron
-def test_slow_retry_does_not_hold_up_the_loop(tenure_local: tenure.Coordinator, cron: str | None) -> None:
+def test_slow_retry_does_not_hold_up_the_loop(
+    tenure_local: tenure.Coordinator, cron: str | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tenure.jobs.execution.items.BETWEEN_TURNS_S", 0.05)
     retrying, last_done = threading.Event(), threading.Event()
 
     def each(run: Run, after: int | None) -> list[int]:
@@ -572,3 +591,32 @@ def test_failures_that_leave_doubts_are_probed_one_at_a_time(tenure_fake: FakeCo
     tenure_fake.clock.advance(PAUSE_MAX_S + 1)
     assert job.run("a").item_counts == ItemCounts(done=25 - doubts - 3, in_doubt=doubts + 3)
     assert sorted(calls) == list(range(25))
+
+
+# Lateness.
+
+
+@pytest.mark.shows("M24")
+@pytest.mark.parametrize("obstacle", ["retry_after", "failures", "once_per"])
+def test_postponed_loop_is_late_until_it_completes_an_item(tenure_fake: FakeCoordinator, obstacle: str) -> None:
+    def charge(item: int, key: str) -> None:
+        if item not in good:
+            raise tenure.NotDone(retry_after=30 if good or obstacle == "retry_after" else None)
+
+    good = range(0)
+    if obstacle == "once_per":
+        looping(tenure_fake, [1], refuse, once_per="item", max_attempts=1).run("old")
+    with JobDriver(looping(tenure_fake, range(99), charge, late_after=70, backoff=(DAY, DAY))) as driver:
+        driver.submit("a")
+        driver.advance(65)
+        assert "job:overdue" not in problem_ids(tenure_fake)
+        driver.advance(10)
+        assert "job:overdue" in problem_ids(tenure_fake)
+        tenure_fake.jobs.pause("job")
+        assert "job:overdue" not in problem_ids(tenure_fake)
+        tenure_fake.jobs.resume("job")
+        if obstacle == "once_per":
+            tenure_fake.jobs.cancel("job", "old:1")
+        good = range(0, 99, 2)
+        driver.advance(150)
+        assert (states(tenure_fake)["a"], "job:overdue" in problem_ids(tenure_fake)) == ("waiting", False)

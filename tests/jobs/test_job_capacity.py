@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -25,6 +26,7 @@ from tests.jobs.support_jobs import (
     stored_keys,
     sweep_now,
 )
+from tests.jobs.support_schedules import problem_ids
 from tests.support import eventually
 
 pytestmark = pytest.mark.quick
@@ -273,3 +275,48 @@ def test_scheduled_loops_do_not_pile_up_behind_one_that_waits_for_space(tenure_f
         driver.advance(50)
         assert tenure_fake.problems() == []
     assert open_keys(tenure_fake) == []
+
+
+def nightly(fake: FakeCoordinator, paid: list[str], invoices: Callable[[], int], **options: Any) -> Job:
+    def unpaid(run: Run, after: str | None) -> list[str]:
+        return [f"{number:060}" for number in range(len(paid), invoices())]
+
+    options = {"every": 100, "retention": 1000, "late_after": 100, **options}
+    return tenure.job(fake, "job", each=unpaid, once_per="item", **options)(lambda run, item: paid.append(item))
+
+
+@pytest.mark.shows("M21")
+@pytest.mark.usefixtures("tiny_group")
+def test_loops_that_fill_their_share_warn_early_and_resume_by_themselves(tenure_fake: FakeCoordinator) -> None:
+    fill_to(tenure_fake, FULL_THRESHOLD - 0.05)
+    paid: list[str] = []
+    invoices = 0
+    warnings = 0
+    with JobDriver(nightly(tenure_fake, paid, lambda: invoices)) as driver:
+        while len(paid) == invoices:
+            warnings += "job:storage_nearly_full" in problem_ids(tenure_fake)
+            invoices += 20
+            driver.advance(100)
+            assert invoices <= 240
+        for _ in range(14):
+            invoices += 1
+            driver.advance(100)
+        assert (warnings > 0, len(set(paid)), len(paid)) == (True, invoices, invoices)
+        assert [each for each in tenure_fake.problems() if each.area == "job"] == []
+
+
+@pytest.mark.shows("M21")
+@pytest.mark.usefixtures("tiny_group")
+def test_loop_that_cannot_fit_is_freed_as_the_docs_describe(tenure_fake: FakeCoordinator) -> None:
+    fill_to(tenure_fake, FULL_THRESHOLD - 0.05)
+    paid: list[str] = []
+    with JobDriver(nightly(tenure_fake, paid, lambda: 1000)) as driver:
+        driver.advance(300)
+        assert {"job:overdue", "job:storage_nearly_full"} <= set(problem_ids(tenure_fake))
+    invoices = len(paid) + 20
+    with JobDriver(nightly(tenure_fake, paid, lambda: 1000, every=None, retention=10)) as driver:
+        tenure_fake.jobs.cancel("job", *states(tenure_fake))
+        driver.advance(20)
+    with JobDriver(nightly(tenure_fake, paid, lambda: invoices)) as driver:
+        driver.advance(100)
+    assert (len(paid), states(tenure_fake)) == (invoices, {})

@@ -112,9 +112,9 @@ def test_item_that_hangs_is_a_problem_while_the_others_make_progress(tenure_fake
 
 
 def test_items_begin_at_the_rate_and_do_not_make_up_for_a_delay() -> None:
-    pace, began = _Pace(2, 4, 0.0), []
+    pace, began = _Pace(2, 0.0), []
     for now in (tick / 100 for tick in [*range(120), *range(1000, 1120)]):
-        for _ in range(pace.allowed(0, now)):
+        for _ in range(pace.allowed(4, now)):
             pace.began(now)
             began.append(now)
     assert began == pytest.approx([0, 0.5, 1, 10, 10.5, 11], abs=0.031)
@@ -153,9 +153,8 @@ def test_permanently_rate_limited_item_does_not_block_others(tenure_fake: FakeCo
             raise tenure.NotDone(retry_after=10)
         done.append(item)
 
-    for _ in range(3):
-        assert job.run("a").state == "waiting"
-        tenure_fake.clock.advance(10.1)
+    assert job.run("a").state == "waiting"
+    tenure_fake.clock.advance(10.1)
     assert (job.run("a").state, done, list(states(tenure_fake))) == ("done", [1, 2], ["a:0"])
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 from datetime import datetime, timezone
 from typing import Any
 
@@ -11,6 +12,7 @@ import pytest
 import tenure
 from tenure.core.backend import Write
 from tenure.jobs import NotDone, Run
+from tenure.jobs.admin.recovery import affected_jobs
 from tenure.jobs.model.states import HELD
 from tenure.jobs.storage import JobStorage, queues
 from tenure.jobs.storage.encoding import decode_run
@@ -243,20 +245,77 @@ def test_items_without_an_outcome_are_in_doubt_until_one_full_scan(tenure_fake: 
     assert (states(tenure_fake), service.effects) == ({"first:1": "in_doubt"}, {1: 1, 2: 1})
 
 
-def test_loop_with_arguments_is_not_a_full_scan(tenure_fake: FakeCoordinator) -> None:
-    service = Service()
+def monthly(times: Timeline, service: Service, customers: int = 2, steps: tuple[str, ...] = ("charge",)) -> Any:
+    """Define a loop that returns the invoices of all periods so far. Its steps have no keys."""
 
-    @tenure.job(tenure_fake, "job", each=lambda run, after: [] if after else run.args, once_per="item")
-    def job(run: Run, tenant: str) -> None:
-        run.step("charge", lambda key: service.charge(tenant, key))
+    def each(run: Run, after: Any) -> list[Any]:
+        periods = range(1, int(times.number(run.due)) + 1)
+        return [] if after else [(period, customer) for period in periods for customer in range(customers)]
 
+    @tenure.job(times.fake, "job", every=PERIOD, each=each, once_per="item")
+    def job(run: Run, item: Any) -> None:
+        for step in steps:
+            run.step(step, functools.partial(service.charge, (item, step)))
+
+    return job
+
+
+@pytest.mark.shows("M18")
+@pytest.mark.parametrize("earlier", ["no loop", "loop", "backfill", "loop without history"])
+def test_incident_between_two_scheduled_times_affects_no_item(tenure_fake: FakeCoordinator, earlier: str) -> None:
+    jobs = tenure_fake.jobs
+    work(job := monthly(Timeline(tenure_fake), service := Service()))
+    if earlier == "backfill":
+        jobs.pause("job")
+    work(job, 0 if earlier == "no loop" else PERIOD)
+    jobs.resume("job")
+    work(job)
+    for skipped in jobs.state("job").skipped:
+        jobs.run_now("job", skipped.first)
+    work(job)
+    if earlier == "loop without history":
+        tenure_fake.records.delete("job/history/job")
+    Backup(tenure_fake).restore()
+    assert without_loop(affected_jobs(JobStorage(tenure_fake))) == []
+    work(job, PERIOD)
+    assert (list(service.effects.values()), jobs.problems()) == ([1] * (2 if earlier == "no loop" else 4), [])
+
+
+@pytest.mark.shows("M18")
+@pytest.mark.parametrize("next_loop", ["same time", "later time", "extra run"])
+def test_items_of_a_lost_loop_are_suspect_until_a_scheduled_loop_is_done(
+    tenure_fake: FakeCoordinator, next_loop: str
+) -> None:
+    work(job := monthly(Timeline(tenure_fake), service := Service()), PERIOD)
     backup = Backup(tenure_fake)
-    job.run("lost", "us")
+    work(job, PERIOD)
     backup.restore()
-    for id, tenant in (("first", "eu"), ("second", "us")):
-        job.run(id, tenant)
-        tenure_fake.clock.advance(1)
-    assert (states(tenure_fake), service.effects) == ({"first:eu": "in_doubt", "second:us": "in_doubt"}, {"us": 1})
+    assert "all new items, until the loop for" in without_loop(affected_jobs(JobStorage(tenure_fake)))[0]
+    if next_loop == "later time":
+        tenure_fake.clock.advance(PERIOD)
+    elif next_loop == "extra run":
+        tenure_fake.jobs.pause("job")
+        tenure_fake.jobs.run_now("job")
+        work(job)
+        tenure_fake.jobs.resume("job")
+    work(job, PERIOD)
+    assert list(service.effects.values()) == [1] * 6
+    assert list(states(tenure_fake).values()) == ["in_doubt"] * (4 if next_loop == "later time" else 2)
+
+
+@pytest.mark.shows("M19")
+def test_doubts_of_an_incident_do_not_slow_a_loop_and_need_one_answer(tenure_fake: FakeCoordinator) -> None:
+    work(job := monthly(Timeline(tenure_fake), service := Service(), 25, ("charge", "receipt")))
+    backup = Backup(tenure_fake)
+    tenure_fake.clock.advance(PERIOD)
+    backup.restore()
+    work(job)
+    assert (outcomes(tenure_fake), list(states(tenure_fake).values())) == (["completed"], ["in_doubt"] * 25)
+    assert "resolve job --incident" in tenure_fake.jobs.problems()[0].message
+    for id in states(tenure_fake):
+        tenure_fake.jobs.resolve("job", id, done=False, incident=True)
+    work(job)
+    assert (list(service.effects.values()), states(tenure_fake)) == ([1] * 50, {})
 
 
 def test_only_delayed_runs_that_were_due_before_the_answer_are_in_doubt(tenure_fake: FakeCoordinator) -> None:

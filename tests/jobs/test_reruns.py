@@ -18,7 +18,7 @@ from tenure.jobs.storage import JobStorage
 from tenure.runtime.steps import without_loop
 from tenure.testing import FakeCoordinator, JobDriver, every_crash
 from tests.jobs.support_jobs import QUICK, Service, before_write, only, pages, stored, stored_keys, sweep_now
-from tests.jobs.support_schedules import PERIOD, Timeline, periodic
+from tests.jobs.support_schedules import PERIOD, Timeline, periodic, problem_ids
 from tests.jobs.test_sweep import EXPIRED, RETENTION, both_identities
 from tests.jobs.test_sweep import fake as fake
 from tests.support.losses import declare_restore
@@ -46,13 +46,14 @@ def billing(coordinator: tenure.Coordinator, customers: list[int], bank: Service
 def test_rerun_processes_only_the_missing_items(fake: FakeCoordinator, once_per: str) -> None:
     customers, bank = [1, 3, 5, 13], Service()
     job = billing(fake, customers, bank, once_per)
-    job.run("night", "EUR" * 200)
+    args = ["EUR" * 200] if once_per == "run" else []
+    job.run("night", *args)
     customers[:] = [0, 3, 4, 13, 20]
     for _ in range(2):
         fake.clock.advance(5)
         asyncio.run(fake.aio.jobs.rerun("job", "night"))
         assert job.run("night").item_counts == ItemCounts(done=6, failed=1)
-        assert bank.effects == {("EUR" * 200, customer): 1 for customer in (0, 1, 3, 4, 5, 20)}
+        assert bank.effects == {(*args, customer): 1 for customer in (0, 1, 3, 4, 5, 20)}
 
 
 @both_identities
@@ -149,7 +150,7 @@ def test_rerun_refuses_if_the_cleanup_overtakes_it(
     before_write(monkeypatch, lambda key, value: b"rerun_at" in value, lambda: sweep_now(job))
     with pytest.raises(tenure.UsageError, match="retention of its items has passed" if scheduled else "has expired"):
         fake.jobs.rerun("job", id)
-    assert stored_keys(fake, "job/item/") == []
+    assert len(stored_keys(fake, "job/item/")) == (2 if scheduled and once_per == "item" else 0)
 
 
 @both_identities
@@ -165,7 +166,7 @@ def test_cleanup_that_a_rerun_overtakes_repeats_nothing(
     before_write(monkeypatch, lambda key, value: key.startswith("job/run/"), lambda: without_loop(save(reopened)))
     sweep_now(job)
     assert len(stored_keys(fake, "job/item/")) == 2
-    expected = ("done", [(1,), (3,), (2,)]) if once_per == "run" else ("failed", [(1,), (3,)])
+    expected = ("done", [(1,), (3,), (2,)]) if once_per == "run" or scheduled else ("failed", [(1,), (3,)])
     assert (job.run(id).state, list(bank.effects.elements())) == expected
 
 
@@ -244,6 +245,33 @@ def test_made_up_times_take_turns_with_due_ones(tenure_fake: FakeCoordinator, ca
     with JobDriver(times.periodic(catch_up=catch_up)) as driver:
         driver.advance(0)
     assert times.ran == ran
+
+
+@pytest.mark.shows("M24")
+@pytest.mark.parametrize("command", ["make up", "dismiss"])
+def test_skipped_time_is_a_problem_until_it_is_handled(tenure_fake: FakeCoordinator, command: str) -> None:
+    jobs = tenure_fake.jobs
+    with JobDriver(periodic(tenure_fake, "job", print, every=HOUR)) as driver:
+        first, second = skip_hours(driver, 2)
+        jobs.run_now("job", first)
+        driver.advance(HOUR)
+        assert problem_ids(tenure_fake) == ["job:skipped"]
+        jobs.run_now("job", second) if command == "make up" else jobs.dismiss_skipped("job")
+        driver.advance(0)
+        assert problem_ids(tenure_fake) == []
+        tenure_fake.clock.advance(2 * HOUR)
+        driver.advance(0)
+        assert problem_ids(tenure_fake) == ["job:skipped"]
+
+
+@pytest.mark.parametrize(
+    ("kind", "options"), [("schedule", {}), ("job", {"catch_up": "none"}), ("job", {"late_after": HOUR})]
+)
+def test_skipped_time_that_nobody_needs_is_no_problem(tenure_fake: FakeCoordinator, kind: str, options: Any) -> None:
+    Timeline(tenure_fake, HOUR).fake.clock.advance(60)
+    with JobDriver(periodic(tenure_fake, kind, print, every=HOUR, **options)) as driver:
+        skip_hours(driver, 1)
+        assert problem_ids(tenure_fake) == []
 
 
 def test_submitted_run_cannot_take_the_id_of_a_scheduled_time(tenure_fake: FakeCoordinator) -> None:

@@ -12,6 +12,7 @@ from tenure.cluster.protocol.limits import POSITION_BYTES, RECORDS_MAX, RECORDS_
 from tenure.core.index import Indexed
 from tenure.core.limits import FULL_THRESHOLD
 from tenure.jobs import Job, Run, sweep
+from tenure.jobs.execution.items import BETWEEN_TURNS_S
 from tenure.jobs.model.records import HISTORY_LENGTH
 from tenure.jobs.storage import JobStorage
 from tenure.jobs.storage.access import FIRST_PAGE, BackendAccess
@@ -168,6 +169,7 @@ def test_open_loop_never_loses_the_outcome_of_an_item(fake: FakeCoordinator, onc
 
     def charge(run: Run, item: int) -> None:
         if item == 1 and retried:
+            fake.clock.advance(BETWEEN_TURNS_S)
             fails_once(run)
         run.step("charge", lambda key: service.charge(item, key))
 

@@ -15,8 +15,9 @@ from tenure.cli.job_runs import aware_time, confirm
 from tenure.cli.output import emit, emit_json, printable
 from tenure.core.plain import plain
 from tenure.health.check import read_facts
-from tenure.jobs.admin.recovery import EFFECTS, STOP_ORIGINAL, Incident, check_answer, held_work, summary
+from tenure.jobs.admin.recovery import EFFECTS, STOP_ORIGINAL, Incident, affected_jobs, check_answer, held_work, summary
 from tenure.jobs.model.incidents import Answer
+from tenure.jobs.storage import JobStorage
 from tenure.runtime.steps import without_loop
 
 DESCRIPTION = """
@@ -53,18 +54,20 @@ def execute(args: argparse.Namespace) -> int:
     answer: Answer = "nothing_lost" if args.nothing_lost else "copy" if args.copy else "restored"
     with open_coordinator(args) as coordinator:
         found = _after_grace_period(coordinator)
+        affected = without_loop(affected_jobs(JobStorage(coordinator)))
         if answer == "restored" and restored_to is None:
-            _show(found, as_json=args.json)
+            _show(found, affected, as_json=args.json)
             return int(found is not None)
         check_answer(answer, restored_to, time.time(), is_open=found is not None)
         situation = "No incident is open, so this declares one." if found is None else summary(found)
         advice = "check that this is not the original" if answer == "copy" else "stop the original's workers first"
-        confirm(args, f"an answer cannot be undone. {situation} {EFFECTS[answer].rstrip('.')}", advice)
+        effect = EFFECTS[answer] + f" Affected jobs: {'; '.join(affected) or 'none'}." * (answer == "restored")
+        confirm(args, f"an answer cannot be undone. {situation} {effect.rstrip('.')}", advice)
         coordinator.jobs.answer_incident(answer, restored_to=restored_to, id=found.id if found else 0)
     if args.json:
         emit_json(plain({"answer": answer, "restored_to": restored_to}))
     else:
-        emit(_paragraph(f"The answer was recorded. {EFFECTS[answer]}"))
+        emit(_paragraph(f"The answer was recorded. {effect}"))
     return 0
 
 
@@ -80,14 +83,15 @@ def _paragraph(text: str, indent: str = "") -> str:
     return textwrap.fill(printable(text), 100, initial_indent=indent, subsequent_indent=indent) + "\n"
 
 
-def _show(found: Incident | None, *, as_json: bool) -> None:
+def _show(found: Incident | None, affected: list[str], *, as_json: bool) -> None:
     if as_json:
-        emit_json(plain({"incident": found}))
+        emit_json(plain({"incident": found, "affected": affected} if found else {"incident": None}))
     elif found is None:
         emit("no incident is open\n")
     else:
         emit(_paragraph(summary(found)) + "\nHeld so far:\n")
         emit("".join(_paragraph(line, "    ") for line in held_work(found) or ["nothing"]))
+        emit("\nAffected if writes were lost:\n" + "".join(_paragraph(line, "    ") for line in affected or ["no job"]))
         emit("\n" + _paragraph(f"{STOP_ORIGINAL} Then give one of these answers:"))
         for answer, flag in FLAGS.items():
             emit(f"\n{flag}\n{_paragraph(EFFECTS[answer], '    ')}")

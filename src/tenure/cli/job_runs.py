@@ -230,10 +230,10 @@ def resolve(coordinator: Coordinator, args: argparse.Namespace) -> int:
     if args.done == args.not_done:
         raise UsageError("exactly one of --done and --not-done is required", "pass either --done or --not-done")
     result = None if args.result is None else _from_json(args.result, "--result")
-    runs = _selected(coordinator, args, "all")
+    runs = _selected(coordinator, args, "all", "incident")
     calls = {run.id: call for run in runs if (call := _open_call(coordinator, run)) and args.step in (None, call.step)}
-    if args.all:
-        runs = [run for run in runs if run.id in calls]
+    if not args.ids:
+        runs = [run for run in runs if run.id in calls and not (args.incident and calls[run.id].node_id)]
     for run in runs:
         # For a run that is not in doubt, the only valid use is to supply a result that could not be stored.
         if run.id not in calls and (args.result is None or args.token is not None):
@@ -242,7 +242,7 @@ def resolve(coordinator: Coordinator, args: argparse.Namespace) -> int:
             raise UsageError(f"{step}run {run.id!r} is not in doubt", hint)
 
     if args.not_done and runs:
-        count = f"{len(runs)} call{'s' * (len(runs) != 1)}"
+        count = f"{len(runs)} call{'s' * (len(runs) != 1)}" + " and those of all later steps" * args.incident
         confirm(
             args,
             f"{count} will be made again, and any that did take effect will happen twice",
@@ -252,7 +252,14 @@ def resolve(coordinator: Coordinator, args: argparse.Namespace) -> int:
     def command(run: RunState) -> Awaitable[None]:
         token = run.doubt.token if run.doubt and run.id in calls and args.token is None else args.token
         return coordinator.aio.jobs.resolve(
-            args.job, run.id, done=args.done, result=result, new_key=args.new_key, token=token, step=args.step
+            args.job,
+            run.id,
+            done=args.done,
+            result=result,
+            new_key=args.new_key,
+            token=token,
+            step=args.step,
+            incident=args.incident,
         )
 
     def line(run: RunState) -> str:

@@ -48,6 +48,8 @@ ARGUMENTS: dict[str, tuple[str, dict[str, Any]]] = {
     "--at": ("--at", {"metavar": "TIME", "help": "start no earlier than this, such as 2026-01-01T02:00:00Z"}),
     "--delay": ("--delay", {"metavar": "DURATION", "help": "start after this delay, such as 90, 15m, 12h or 3d"}),
     "--all": _flag("--all", "all runs of the job that are in doubt, instead of ids"),
+    "--incident": _flag("--incident", "like --all, for the doubts that only lost writes have caused"),
+    "--only": ("--only", {"choices": ("duplicates", "skipped"), "help": "dismiss only these"}),
     "--step": (
         "--step",
         {
@@ -381,8 +383,10 @@ def _show(coordinator: Coordinator, args: argparse.Namespace) -> int:
 
 def _dismiss(coordinator: Coordinator, args: argparse.Namespace) -> int:
     _read(coordinator, args.job, every_run=False)
-    count = coordinator.jobs.dismiss_duplicates(args.job)
-    return _report(args, {"dismissed": count}, f"dismissed {count} possible duplicate{'s' * (count != 1)}")
+    count = 0 if args.only == "skipped" else coordinator.jobs.dismiss_duplicates(args.job)
+    ranges = 0 if args.only == "duplicates" else coordinator.jobs.dismiss_skipped(args.job)
+    text = f"dismissed {count} possible duplicate{'s' * (count != 1)}" + ", and the skipped times" * bool(ranges)
+    return _report(args, {"dismissed": count, "skipped_ranges": ranges}, text)
 
 
 def _forget(coordinator: Coordinator, args: argparse.Namespace) -> int:
@@ -441,7 +445,7 @@ ACTIONS = {
         job_runs.submit,
     ),
     "resolve": _action(
-        "JOB [ID...] --all --step --done --result --not-done --new-key --token --yes",
+        "JOB [ID...] --all --incident --step --done --result --not-done --new-key --token --yes",
         "record whether an in-doubt step took effect",
         "Record whether an in-doubt step took effect, so that the run can continue. This also works for a failed run "
         "whose last call has an unknown outcome. Before you pass --not-done, stop the worker that 'show' reports, "
@@ -498,10 +502,10 @@ ACTIONS = {
         job_runs.run_now,
     ),
     "dismiss": _action(
-        "JOB",
-        "clear the list of possible duplicates",
-        "Clear a job's list of calls that may have happened twice, after you have dealt with them. 'list' shows "
-        "these calls, and reports a problem until you dismiss them or the job's retention period has passed.",
+        "JOB --only",
+        "stop reporting possible duplicates and skipped times",
+        "Clear a job's list of calls that may have happened twice, and stop reporting its skipped times, after you "
+        "have dealt with them. A skipped time can still be made up afterwards.",
         "dismiss billing",
         _dismiss,
     ),

@@ -19,12 +19,12 @@ from tenure.jobs.closing import ActiveJob
 from tenure.jobs.definition import Definition
 from tenure.jobs.execution import direct
 from tenure.jobs.execution.executor import holding
-from tenure.jobs.execution.items import run_items
+from tenure.jobs.execution.items import Items
 from tenure.jobs.execution.turns import attempt
 from tenure.jobs.model.codec import encode
 from tenure.jobs.model.records import StoredRun
 from tenure.jobs.model.values import RunId
-from tenure.jobs.storage import capacity, key_of, keys, run_lease_name
+from tenure.jobs.storage import capacity, key_of, run_lease_name
 from tenure.jobs.submission import Submitter, add_run
 from tenure.observe.jobs import current_call
 from tenure.runtime.errors import CoordinationError
@@ -91,8 +91,7 @@ class Client:
         if not run.finished or job.each is None:
             return (await attempt(job, worker, runner, run, resources)).kind == "attempted"
         # The loop has finished, but the job may have no worker that retries its failed items.
-        async with holding(job, () if resources else (keys.retries_lease_name(job.name),), 0.0) as held:
-            return held is not None and (await run_items(job, worker, runner, resources)).kind == "attempted"
+        return (await Items(job, worker, runner, resources).retry(after_loop=True)).kind == "attempted"
 
     async def _maintain(self) -> None:
         """Periodically update the history and delete old records, since a job used only from scripts has no worker."""

@@ -43,7 +43,6 @@ ABANDONED_MAX: Final = 20
 SHUTDOWN_RETRY_S: Final = 15.0
 # How long ``job.run`` keeps starting work after a drain has begun. This is half the default ``drain_timeout``.
 DIRECT_RUN_DRAIN_S: Final = 10.0
-SLOW_DOWN_MAX_S: Final = 1.0
 DEFAULT_ZONE: Final = timezone(timedelta(0), "UTC")
 """The default time zone, equal to UTC. Framework integrations replace this exact object with their own time zone."""
 
@@ -171,7 +170,6 @@ class Definition:
         resources: the sorted lease names that each run holds. A scheduled job also holds its own name.
         shares_resources: the job was declared with ``resources``, so it queues for their leases.
         single_attempt: the job was created by ``tenure.scheduled``, so its function only receives the scheduled time.
-        slow_down_s: how long a loop waits after a service rejects a call without specifying a retry delay.
         stopping: set when no more runs or items may start.
         probe: a hook called before and after each step's call, and after the function returns. ``tenure.testing`` uses
             it to inject crashes.
@@ -207,7 +205,6 @@ class Definition:
     concurrency: int = 1
     item_concurrency: int = 1
     item_rate: float | None = None
-    slow_down_s: float = 0.0
     timeout: float | None = None
     late_after: float = LATE_AFTER_S
     on_error: Callable[..., object] | None = None
@@ -271,7 +268,6 @@ class Definition:
             retry=retry,
             item_concurrency=item_concurrency,
             item_rate=None if given.item_rate is None else _rate(given.item_rate),
-            slow_down_s=min(retry.first, SLOW_DOWN_MAX_S),
             abandoned=AbandonedCalls(max(ABANDONED_MAX, 2 * concurrency, 2 * item_concurrency)),
             retention=arguments.duration_ms(given.retention, "retention", 1000, YEARS_MS) / 1000,
             concurrency=1 if timed or shared else concurrency,
@@ -424,6 +420,14 @@ def check_arguments(name: str, signature: inspect.Signature | None, args: Sequen
             f"the function of job {name!r} has the parameters ({', '.join(signature.parameters)}), "
             f"so it cannot be called with the run and {len(args)} more: {reason}",
             hint,
+        )
+
+
+def check_loop_arguments(name: str, once_per: OncePer | None, args: Sequence[object]) -> None:
+    if args and once_per == "item":
+        raise UsageError(
+            f'job {name!r} has once_per="item", so its runs take no arguments, which would not tell items apart',
+            "put the tenant or any other argument into the item, as in (tenant, invoice)",
         )
 
 

@@ -12,7 +12,7 @@ from typing import Any, Final
 from weakref import WeakSet
 
 from tenure.core.arguments import Seconds, shown
-from tenure.jobs.definition import YEARS_MS, Definition, check_arguments, seconds, signature_of
+from tenure.jobs.definition import YEARS_MS, Definition, check_arguments, check_loop_arguments, seconds, signature_of
 from tenure.jobs.execution.direct import IoTask
 from tenure.jobs.model import states
 from tenure.jobs.model.codec import NewerFormat, encode
@@ -227,6 +227,7 @@ class Submitter:
         run.version = job.version
         run.origin.loop = job.each is not None
         check_arguments(job.name, self._signature, args, _POSITIONAL)
+        check_loop_arguments(job.name, job.once_per, args)
         return run
 
     def _check_submittable(self) -> None:

@@ -14,8 +14,7 @@ from typing import Final
 from tenure.core.index import TAKE_MAX, Indexed
 from tenure.jobs.definition import Definition
 from tenure.jobs.model.codec import Unreadable, decode
-from tenure.jobs.model.records import HISTORY_LENGTH, Control, Cursor, JobHistory, Resolution, StoredRun, Summary, Swept
-from tenure.jobs.model.times import ms_of
+from tenure.jobs.model.records import HISTORY_LENGTH, Control, Cursor, JobHistory, Resolution, StoredRun, Swept
 from tenure.jobs.storage import JobStorage, capacity, keys, queues, readable_runs
 from tenure.runtime.errors import VersionConflictError
 
@@ -70,40 +69,25 @@ async def sweep(job: Definition, storage: JobStorage, swept: Swept) -> bool:
     """
     now = storage.earliest()
     before = now - job.retention
-    items_before = _items_before(job, await _scans(job, storage), now)
+    items_before = _items_before(job, await storage.read(JobHistory, job.name) or JobHistory(), now)
     if written := await storage.write(job.name, replace(swept, expired_before=max(swept.expired_before, items_before))):
         await _Sweep(job, storage, before, items_before).run()
     return written
 
 
-async def _scans(job: Definition, storage: JobStorage) -> list[Summary]:
-    """Return the job's recent complete loops."""
-    history = None if job.each is None else await storage.read(JobHistory, job.name)
-    return [run for run in (history or JobHistory()).runs if run.state == "done" and run.began is not None]
+def _items_before(job: Definition, history: JobHistory, now: float) -> float:
+    """Return the time before which the retention of an item must have begun if it has expired by ``now``."""
+    before = now - job.retention - SEEN_RESOLUTION * job.retention
+    return min(before, history.met_since) if job.plan is not None and job.once_per == "item" else before
 
 
-def _items_before(job: Definition, scans: list[Summary], now: float) -> float:
-    """Return the time before which the retention of an item must have begun if it has expired by ``now``.
-
-    Items do not age beyond the first scheduled time after the last complete loop. Otherwise, a long pause or outage
-    would expire the items that the missed loops would have met again.
-    """
-    if job.plan is not None and job.each is not None:
-        now = min(now, job.plan.after(ms_of(max(run.began or 0.0 for run in scans))) / 1000 if scans else 0.0)
-    return now - job.retention - SEEN_RESOLUTION * job.retention
-
-
-async def outcomes_since(job: Definition, storage: JobStorage, at: float) -> float:
+def outcomes_since(job: Definition, history: JobHistory, at: float) -> float:
     """Return the earliest time at which the retention began of an item that a loop at this time is likely to meet.
 
-    These are the items of the last complete loop before it, unless they have expired by then, and of all later loops.
+    These are the items of the last complete loop, unless they have expired by then, and of all later loops.
     """
-    scans = [run for run in await _scans(job, storage) if (run.began or 0.0) <= at]
-    expired_before = _items_before(job, scans, at)
-    # A time that was made up has met the items of its own period.
-    last = max(scans, key=lambda run: run.due_ms or ms_of(run.began or 0.0), default=None)
-    met = at if last is None or last.ended < expired_before else last.began or 0.0
-    return max(retained_since(job, met), expired_before)
+    is_kept = history.met_since and history.met_since >= _items_before(job, history, at)
+    return history.met_since if is_kept else retained_since(job, at)
 
 
 def retained_since(job: Definition, met: float) -> float:

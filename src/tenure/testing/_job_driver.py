@@ -163,7 +163,6 @@ class JobDriver:
         # Items run one at a time and without waiting, so that a test is quick and repeatable.
         copy.item_concurrency = 1
         copy.item_rate = None
-        copy.slow_down_s = 0.0
         if crash is not None:
             copy.probe = crash._reach
         if raise_errors:

@@ -337,7 +337,7 @@ class _Application:
         stored = {"retrying": ["waiting"], "ready": ["ready", "scheduled"]}.get(state, [state])
         found = await open_runs(storage, name_slot(params.get("name", "")), only=stored)
         runs = [run for job in found.values() for run in job.runs]
-        return _json(selection(runs, storage.now(), state, params.get("step")))
+        return _json(selection(runs, storage.now(), state, params.get("step"), incident="incident" in params))
 
     async def _metrics(self, request: Request) -> Response:
         try:

@@ -25,18 +25,19 @@ async def execute(coordinator: AsyncCoordinator, params: dict[str, Any]) -> dict
     jobs = coordinator.jobs
     command = params["command"]
     name = params["name"]
-    if command in ("pause", "resume", "run_now"):
+    if command in ("pause", "resume", "run_now", "dismiss_skipped"):
         await getattr(jobs, command)(name)
     elif command == "make_up":
         await jobs.run_now(name, at(_field(params, "due_ms", int)))
     elif command == "rerun":
         await jobs.rerun(name, _field(params, "id", str))
+    elif command == "again":
+        await jobs.retry(name, _field(params, "id", str), again=True)
     elif command == "dismiss":
         await jobs.dismiss_duplicates(name)
     elif command not in _FOR_RUNS:
-        raise UsageError(
-            f"command must be one of pause, resume, run_now, make_up, rerun, dismiss, {', '.join(_FOR_RUNS)}"
-        )
+        others = "pause, resume, run_now, make_up, rerun, again, dismiss, dismiss_skipped"
+        raise UsageError(f"command must be one of {others}, {', '.join(_FOR_RUNS)}")
     elif "runs" not in params:
         await _for_run(jobs, params)
     else:
@@ -65,7 +66,13 @@ def _for_run(jobs: AsyncJobs, params: dict[str, Any]) -> Awaitable[None]:
     done = _field(params, "done", bool)
     token = _field(params, "token", int)
     return jobs.resolve(
-        name, id, done=done, token=token, result=params.get("result"), new_key=params.get("new_key", False)
+        name,
+        id,
+        done=done,
+        token=token,
+        result=params.get("result"),
+        new_key=params.get("new_key", False),
+        incident=params.get("incident", False),
     )
 
 

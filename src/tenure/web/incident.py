@@ -6,7 +6,8 @@ from datetime import datetime
 from typing import Any
 
 from tenure._coordinator import AsyncCoordinator
-from tenure.jobs.admin.recovery import EFFECTS, STOP_ORIGINAL, held_work, summary
+from tenure.jobs.admin.recovery import EFFECTS, STOP_ORIGINAL, affected_jobs, held_work, summary
+from tenure.jobs.storage import JobStorage
 from tenure.runtime.errors import UsageError
 
 
@@ -14,8 +15,9 @@ async def describe(coordinator: AsyncCoordinator) -> dict[str, Any]:
     """Return the open incident and the possible answers. ``id`` is 0 if there is none."""
     found = await coordinator.jobs.incident()
     shown = {"id": 0} if found is None else {"id": found.id, "summary": summary(found), "held": held_work(found)}
+    affected = await affected_jobs(JobStorage(coordinator))
     # An id can be too large for a JavaScript number.
-    return {**shown, "id": str(shown["id"]), "effects": EFFECTS, "warning": STOP_ORIGINAL}
+    return {**shown, "id": str(shown["id"]), "affected": affected, "effects": EFFECTS, "warning": STOP_ORIGINAL}
 
 
 async def answer(coordinator: AsyncCoordinator, params: dict[str, Any]) -> dict[str, Any]:

@@ -12,9 +12,10 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 from tenure.jobs.admin import health
-from tenure.jobs.admin.status import NOT_KEPT, ItemCounts, JobStatus, kept_of, run_state
+from tenure.jobs.admin.status import NOT_KEPT, ItemCounts, JobStatus, kept_of, open_call, run_state
 from tenure.jobs.model.records import HISTORY_LENGTH, Failure, StoredRun, Summary
 from tenure.jobs.model.values import item_text
+from tenure.jobs.storage import keys
 from tenure.web.confidential import Confidential
 
 # The order in which open runs are listed.
@@ -35,6 +36,7 @@ class RunView:
         items: for a loop, the number of items that it has started or skipped.
         steps: one dict per step, with ``name``, ``done`` and ``result_missing``. A step whose outcome is
             unknown also has ``key``, ``token``, ``node_id`` and ``sent``.
+        command: ``"retry"`` or ``"again"``, if that command applies to this finished item.
         not_kept: a sentence about the details that the backend has dropped.
         args: one entry per argument. Like the ``result`` of a step, it is only added by ``with_values``.
     """
@@ -59,6 +61,7 @@ class RunView:
     failures: Sequence[Failure] = ()
     steps: Sequence[dict[str, Any]] = ()
     not_kept: str | None = None
+    command: str | None = None
     args: Sequence[Confidential] = ()
 
     @property
@@ -79,6 +82,7 @@ def from_record(run: StoredRun, now: float) -> RunView:
         steps.append({"name": name, "done": step.done, "result_missing": step.result_missing})
         for call in step.intents[-1:]:
             steps[-1].update(key=step.key, token=call.token, node_id=call.node_id, sent=call.sent)
+    is_skipped = run.state == "done" and keys.is_once_per_item(run.key)
     return RunView(
         run.id,
         shown_state(run, now),
@@ -98,6 +102,7 @@ def from_record(run: StoredRun, now: float) -> RunView:
         failures=run.failures,
         steps=steps,
         not_kept=NOT_KEPT.get(kept_of(run)),
+        command="retry" if run.is_cancelled_item and run.work.attempt else "again" if is_skipped else None,
     )
 
 
@@ -124,6 +129,7 @@ class JobView:
         status: the job's status with only the loops among its open runs, to save memory.
         counts: the number of open runs in each of ``OPEN_STATES``.
         doubts: the number of in-doubt runs among those that were read, by step name.
+        incident_doubts: how many of them only lost writes have caused.
         oldest: when the oldest open run started, or became due if it has not started. Excludes runs that are not due
             yet.
         next_due: when the next delayed run is due.
@@ -138,6 +144,7 @@ class JobView:
     findings: list[health.Diagnosis]
     counts: Counter[str] = field(default_factory=Counter)
     doubts: Counter[str] = field(default_factory=Counter)
+    incident_doubts: int = 0
     oldest: float | None = None
     next_due: float | None = None
     urgent: list[RunView] = field(default_factory=list)
@@ -188,6 +195,9 @@ def _job(status: JobStatus, now: float, runs_max: int) -> JobView:
     for state, count in status.unread.items():
         job.counts["retrying" if state == "waiting" and job.counts["retrying"] > job.counts[state] else state] += count
     job.doubts = Counter(found[0] for run in status.open if run.state == "in_doubt" and (found := run.work.open_step()))
+    job.incident_doubts = sum(
+        not call.node_id for run in status.open if run.state == "in_doubt" and (call := open_call(run))
+    )
     times = [(shown_state(run, now) == "scheduled", _since(run)) for run in status.open]
     job.oldest = min((time for ahead, time in times if not ahead), default=None)
     job.next_due = min((time for ahead, time in times if ahead), default=None)

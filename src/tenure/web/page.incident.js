@@ -5,13 +5,14 @@ const ANSWERS = { nothing_lost: "Nothing was lost.", restored: "It was restored 
 const incidentButton = (label, kind) => app.admin && button(label, () => askAboutIncident().catch((error) => notify(error.message)), kind);
 
 async function askAboutIncident() {
-  const { id, summary, held = [], effects, warning } = await callApi("api/incident");
+  const { id, summary, held = [], affected, effects, warning } = await callApi("api/incident");
   const option = (answer) => h("label.option", h("input", { type: "radio", name: "answer", id: `answer-${answer}`, value: answer }),
     h("span", h("strong", ANSWERS[answer]), " ", effects[answer]));
   const more = h("div",
     held.length > 0 && h("p.option", { id: "held" }, `Held so far: ${held.join("; ")}.`),
     summary && option("nothing_lost"),
     option("restored"),
+    h("p.option", { id: "affected" }, `Affected jobs: ${affected.join("; ") || "none"}.`),
     h("label.field", "Time of the newest write that survived", h("input", {
       id: "restored-to", placeholder: "2026-01-01T02:00:00Z", autocomplete: "off", oninput: () => { get("answer-restored").checked = true; },
     })),

@@ -5,10 +5,12 @@ const BADGES = {
   failed: ["Failed", "bad", "cross"],
   no_worker: ["No worker", "bad", "alert"],
   overdue: ["Overdue", "bad", "clock"],
+  storage_nearly_full: ["Storage nearly full", "bad", "alert"],
   in_doubt: ["In doubt", "warn", "question"],
   duplicate: ["Duplicate?", "warn", "alert"],
   too_long: ["Too long", "warn", "clock"],
   retrying: ["Retrying", "warn", "cross"],
+  skipped: ["Time skipped", "warn", "clock"],
   will_retry: ["Will retry", "warn", "clock"],
   running: ["Running", "busy", "play"],
   ok: ["OK", "good", "check"],
@@ -50,7 +52,7 @@ function itemsText({ items, item_counts: counts }) {
 // Admin commands.
 
 const RETRY_MESSAGE = "The run is retried now, and its attempt count is reset. Completed steps are not repeated, but code outside a step runs again.";
-const CANCEL_MESSAGE = "The run's remaining work is abandoned, and you cannot retry it. Completed steps are not undone. A loop's items that are waiting for a retry or for you are not cancelled.";
+const CANCEL_MESSAGE = "The run's remaining work is abandoned, and only a loop's item can be retried afterwards. Completed steps are not undone. A loop's items that are waiting for a retry or for you are not cancelled.";
 const EXTRA_RUN = {
   item: "It skips the items that earlier runs have processed.",
   run: "It repeats the side effects of every item. To process only the items that a run missed, open that run and choose Rerun instead.",
@@ -127,9 +129,17 @@ function rerunAction({ name }, { id }) {
   return button("Rerun", jobCommand(question, { command: "rerun", name, id }, `Run ${id} will process the items that it missed.`));
 }
 
+function finishedItemAction({ name }, { id, command }) {
+  const again = { title: `Do ${id} again?`, confirmLabel: "Repeat all steps", danger: true, message: "Loops skip this item, because it is done. If you continue, the next loop that meets it repeats all of its steps with new idempotency keys. Check first that its effects have been undone." };
+  const retry = { title: `Retry run ${id}?`, confirmLabel: "Retry run", message: RETRY_MESSAGE };
+  return command === "again"
+    ? button("Do again", jobCommand(again, { command, name, id }, `The next loop that meets ${id} does it again.`))
+    : button("Retry", jobCommand(retry, { command, name, id }, `Run ${id} will be retried.`));
+}
+
 function runActions(job, run, all) {
   if (!app.admin) return [];
-  if (!isOpen(run)) return [all && given(run.items) && rerunAction(job, run)];
+  if (!isOpen(run)) return [all && given(run.items) && rerunAction(job, run), run.command && finishedItemAction(job, run), run.command === "retry" && openStep(run) && resolveActions(job, run)];
   const body = { name: job.name, id: run.id };
   const stranded = run.state === "ready" && given(job.version) && run.version > job.version;
   const version = stranded ? ` The run moves from version ${run.version} to version ${job.version} of the job.` : "";
@@ -153,8 +163,14 @@ function dismissAction({ name }) {
   return app.admin && button("Dismiss", jobCommand(question, { command: "dismiss", name }, "Cleared the list of possible duplicates."));
 }
 
+function dismissSkippedAction({ name }) {
+  const question = { title: `Dismiss the skipped times of ${name}?`, confirmLabel: "Dismiss all", message: "They are no longer reported as a problem. You can still make them up on the job's page." };
+  return app.admin && button("Dismiss times", jobCommand(question, { command: "dismiss_skipped", name }, "Dismissed the skipped times."));
+}
+
 function jobProblemActions({ job, kind, run, affected }, named) {
   return [
+    kind === "skipped" && dismissSkippedAction(job),
     run && affected === 1 && runActions(job, run, false),
     named && run && affected > 1 && h("a.button", { href: link("jobs", job.name) }, "Show all"),
     run ? h("a.button", { href: link("jobs", job.name, run.id) }, "Open run") : kind === "failed" && h("a.button", { href: link("failures", job.name) }, "Tracebacks"),
@@ -216,6 +232,7 @@ const jobProblem = (job, problem) => ({ ...problem, area: "job", subject: job.na
 function jobsSummary({ statuses, age, at }) {
   const words = {
     unreadable: "unreadable", failed: "failed", no_worker: "without a worker", overdue: "overdue", in_doubt: "in doubt", duplicate: "with a possible duplicate",
+    storage_nearly_full: "short of space", skipped: "with a skipped time",
     too_long: "taking too long", retrying: "failing repeatedly", will_retry: "waiting to retry", running: "running", ok: "OK", paused: "paused", new: "not run yet",
   };
   const sums = Object.entries(words).filter(([status]) => statuses[status]).map(([status, word]) => `${number(statuses[status])} ${word}`);

@@ -36,22 +36,24 @@ function cancelAll(filter) {
 }
 
 function doubtActions(filter) {
+  const { incident = false } = filter;
+  const step = incident ? "the step in doubt" : `“${filter.step}”`;
   const yes = (runs) => ({
-    title: `Did “${filter.step}” take effect in ${runs}?`,
+    title: `Did ${step} take effect in ${runs}?`,
     confirmLabel: "Yes, continue",
     message: "The runs continue without repeating the step, so any call that did not take effect never will. This cannot be undone.",
     more: resultField("null"),
   });
   const no = (runs, workers) => ({
-    title: `Repeat “${filter.step}” in ${runs}?`,
+    title: `Repeat ${step}${incident ? " and all later steps" : ""} in ${runs}?`,
     confirmLabel: "Repeat step",
     danger: true,
     message: `${workers.length ? `Stop these workers first, because they may only be paused and could still make their calls: ${workers.join(", ")}. ` : ""}Any call that did take effect will happen twice. This cannot be undone.`,
     more: newKeyOption(),
   });
   return [
-    bulkButton("Mark all as done", filter, "resolved", yes, () => ({ command: "resolve", done: true, result: resultGiven() })),
-    bulkButton("Mark all as not done", filter, "resolved", no, () => ({ command: "resolve", done: false, new_key: get("new-key").checked })),
+    bulkButton("Mark all as done", filter, "resolved", yes, () => ({ command: "resolve", incident, done: true, result: resultGiven() })),
+    bulkButton("Mark all as not done", filter, "resolved", no, () => ({ command: "resolve", incident, done: false, new_key: get("new-key").checked })),
   ];
 }
 
@@ -62,13 +64,14 @@ function retryAll(filter) {
   return filter.state === "scheduled" ? bulkButton("Start all now", filter, "started", start, body) : bulkButton("Retry all", filter, "retried", retry, body);
 }
 
-function bulkSection({ name, counts, doubts, unread }) {
+function bulkSection({ name, counts, doubts, incident_doubts: lost, unread }) {
   const groups = [
+    [{ name, state: "in_doubt", incident: true }, lost, doubtActions],
     ...doubts.map(([step, count]) => [{ name, state: "in_doubt", step }, count, doubtActions]),
     ...["failed", "retrying", "scheduled"].map((state) => [{ name, state }, counts[state], retryAll]),
   ];
   const rows = groups.filter(([, count]) => count > 0).map(([filter, count, actions]) => h("li", { "data-key": `${filter.state} ${filter.step}` },
-    badge(badgeFor(filter.state)), h("span", given(filter.step) && unread.in_doubt > 0 && "At least ", plural(count, "run"), given(filter.step) && ` at step “${filter.step}”`), h("div.actions", actions(filter), cancelAll(filter))));
+    badge(badgeFor(filter.state)), h("span", filter.state === "in_doubt" && unread.in_doubt > 0 && "At least ", plural(count, "run"), filter.incident && " because of lost writes", given(filter.step) && ` at step “${filter.step}”`), h("div.actions", actions(filter), cancelAll(filter))));
   return app.admin && groups.some(([, count]) => count > 1) && h("ul.card.points", { id: "bulk", "aria-label": "Bulk commands" }, rows);
 }
 

@@ -155,6 +155,7 @@ def details(job: JobView, now: float, run: RunView | None, item_counts: Mapping[
             "problems": [_problem(finding, now) for finding in job.findings],
             "open": counted(job.urgent),
             "doubts": job.doubts.most_common(PROBLEMS_MAX),
+            "incident_doubts": job.incident_doubts,
             "history": counted(job.recent),
             "run": run,
             # Celery beat and APScheduler entries have no tenure workers.
@@ -186,10 +187,11 @@ def failure_groups(failures: Sequence[RunFailure], search: str, utc_offset_s: fl
     return {"total": len(failures), "found": len(groups), "groups": rows}
 
 
-def selection(runs: Sequence[StoredRun], now: float, state: str, step: str | None) -> Any:
+def selection(runs: Sequence[StoredRun], now: float, state: str, step: str | None, *, incident: bool = False) -> Any:
     """Return all runs in ``state``, as the targets of a bulk command. The response is not limited in size."""
     calls = [(run, open_call(run)) for run in runs if shown_state(run, now) == state]
     chosen = [(run, call) for run, call in calls if step in (None, call and call.step)]
+    chosen = [(run, call) for run, call in chosen if not incident or (call and not call.node_id)]
     return {
         "runs": [{"id": run.id, "token": call and call.token} for run, call in chosen],
         "workers": sorted({call.node_id for _, call in chosen if call and call.node_id})[:PROBLEMS_MAX],

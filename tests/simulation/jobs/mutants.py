@@ -57,7 +57,7 @@ async def _move_cursor_first(loop: Loop) -> None:
 
 
 async def _pass_pending_items(loop: Loop) -> None:
-    loop.progress.after, loop.progress.pending = loop._position(), []
+    loop.progress.after, loop.progress.pending = loop.position(), []
     await _save(loop)
 
 
@@ -155,8 +155,8 @@ MUTANTS = {
     "each run has its own invoices": Mutant(
         patched(states, "new_item", _item_of_one_run), _serving("dunning", "service errors"), SAFETY + "not listed"
     ),
-    "a loop keeps getting wider": Mutant(
-        patched(_Pace, "succeeded", lambda pace: setattr(pace, "width", 8)),
+    "a loop is too wide": Mutant(
+        patched(_Pace, "allowed", lambda pace, wanted, now: wanted + 4),
         _serving("parallel", faults_s=1),
         SAFETY + "items in progress",
     ),

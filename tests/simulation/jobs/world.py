@@ -50,8 +50,9 @@ EVENTS_MAX = 120_000
 REDUCED_LIMITS = {
     "sweep.DETAILS_KEPT": 2,
     "sweep.HISTORY_LENGTH": 3,
-    "attempt.loop.PAUSE_AFTER_MISSES": (2, 4),
+    "model.brake.PAUSE_AFTER_FAILURES": (2, 4),
     "items.TURN_S": 4.0,
+    "execution.items.BETWEEN_TURNS_S": 8.0,
     "health.NO_WORKER_S": 0.0,
 }
 

@@ -19,8 +19,9 @@ from tenure.jobs.admin import health, recovery, reruns, search, status
 from tenure.jobs.admin.recovery import Incident
 from tenure.jobs.admin.status import Doubt, JobState, RunFailure, RunPage, RunState
 from tenure.jobs.attempt.rescue import has_ended, rescue
-from tenure.jobs.definition import version_of
+from tenure.jobs.definition import check_loop_arguments, version_of
 from tenure.jobs.model import states
+from tenure.jobs.model.brake import Brake
 from tenure.jobs.model.incidents import Answer
 from tenure.jobs.model.records import (
     PAUSES_KEPT,
@@ -30,7 +31,6 @@ from tenure.jobs.model.records import (
     Pause,
     Registration,
     Resolution,
-    RetryPause,
     State,
     Step,
     StoredRun,
@@ -194,6 +194,7 @@ class AsyncJobs:
         run = new_run(self._storage, job_name(name), id, args, start_time(self._storage, at, delay))
         if (about := await self._registration(name)).kind != "job":
             raise not_submittable(name)
+        check_loop_arguments(name, about.once_per, args)
         if about.times is not None and is_run_id(run.id):
             raise UsageError(
                 f"ids such as {run.id!r} are reserved for the scheduled runs of {name!r}",
@@ -211,6 +212,7 @@ class AsyncJobs:
         new_key: bool = False,
         token: int | None = None,
         step: str | None = None,
+        incident: bool = False,
     ) -> None:
         """Record whether an in-doubt step took effect, so that the run can continue.
 
@@ -228,6 +230,8 @@ class AsyncJobs:
             step: the name of the step. If the run failed because a step's result could not be stored, supply the result
                 by passing the step's name with ``done=True`` and ``result``. You can omit the name if only one result
                 is missing and the run is not in doubt.
+            incident: the doubt must come from lost writes alone. With ``done=False``, this also says that none of the
+                run's later steps was called, so they cause no further doubts.
 
         Raises:
             UsageError: the run is not in doubt.
@@ -254,7 +258,9 @@ class AsyncJobs:
                 f"run {id!r} of {name!r} is {run.state}, not in doubt", "only in-doubt runs can be resolved"
             )
         _check_same_call(run, call, step, token, done=done)
-        requested = Resolution(done, "operator", stored, new_key=new_key)
+        if arguments.flag(incident, "incident") and call.node_id:
+            raise UsageError(f"run {id!r} is in doubt about a call that {call.node_id} made", "check it separately")
+        requested = Resolution(done, "operator", stored, new_key=new_key, later_steps=incident)
         effective = await storage.resolve(run, call.key, call.token, requested)
         await storage.wake_if_resolved(run.key)
         if replace(effective, by="operator") != requested:
@@ -312,7 +318,7 @@ class AsyncJobs:
         await reruns.rerun(self._storage, job_name(name), id_text(id))
 
     async def _end_retry_pause(self, name: str) -> None:
-        while (pause := await self._storage.read(RetryPause, name)) is not None and pause.until:
+        while (pause := await self._storage.read(Brake, name)) is not None and pause.until:
             await self._storage.write(name, replace(pause, until=0.0))
 
     async def _was_abandoned(self, run: StoredRun) -> bool:
@@ -404,6 +410,15 @@ class AsyncJobs:
         return len(found)
 
     # Commands for a job.
+
+    async def dismiss_skipped(self, name: str) -> int:
+        """Stop reporting a job's skipped times, and return the number of their ranges. They can still be made up."""
+        while True:
+            cursor = await self._storage.read(Cursor, job_name(name)) or Cursor()
+            count = sum(each.reported for each in cursor.skipped)
+            cursor.skipped = [replace(each, reported=False) for each in cursor.skipped]
+            if not count or await self._storage.write(name, cursor):
+                return count
 
     async def pause(self, name: str, *, below: int | None = None) -> None:
         """Stop all workers from starting new runs of a job.
@@ -635,6 +650,7 @@ class Jobs:
     rerun = _blocking(AsyncJobs.rerun)
     cancel = _blocking(AsyncJobs.cancel)
     dismiss_duplicates = _blocking(AsyncJobs.dismiss_duplicates)
+    dismiss_skipped = _blocking(AsyncJobs.dismiss_skipped)
     pause = _blocking(AsyncJobs.pause)
     resume = _blocking(AsyncJobs.resume)
     run_now = _blocking(AsyncJobs.run_now)

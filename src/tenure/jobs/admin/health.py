@@ -12,12 +12,15 @@ from typing import Final, Literal, NamedTuple, get_args
 
 from tenure.core.problems import Problem, problem
 from tenure.core.values import moment
-from tenure.jobs.admin.status import JobStatus
+from tenure.jobs.admin.status import JobStatus, open_call
 from tenure.jobs.model import states
 from tenure.jobs.model.records import HANGING_MAX, StoredRun
 from tenure.jobs.model.times import run_id
 
-ProblemKind = Literal["unreadable", "failed", "no_worker", "overdue", "in_doubt", "duplicate", "too_long", "retrying"]
+ProblemKind = Literal[
+    "unreadable", "failed", "no_worker", "overdue", "storage_nearly_full", "in_doubt", "duplicate", "too_long",
+    "retrying", "skipped",
+]  # fmt: skip
 PROBLEM_KINDS: Final[tuple[ProblemKind, ...]] = get_args(ProblemKind)
 """All problem kinds, most urgent first."""
 
@@ -25,6 +28,8 @@ PROBLEM_KINDS: Final[tuple[ProblemKind, ...]] = get_args(ProblemKind)
 NO_WORKER_S: Final = 120.0
 # If a schedule's saved position is further in the future than this, a worker with a wrong clock must have written it.
 CURSOR_AHEAD_MAX_S: Final = 60.0
+# A loop that remembers its items is reported once it uses this much of its share of a Raft group.
+SHARE_USED_MAX: Final = 2 / 3
 
 
 class Diagnosis(NamedTuple):
@@ -57,17 +62,20 @@ def findings(job: JobStatus, now: float) -> list[Diagnosis]:
         _no_worker,
         _clock_ahead,
         _late_runs,
+        _no_slot,
+        _late_loops,
         _late_schedule,
         _skipping,
         _late_request,
-        _no_slot,
         _late_outbox,
+        _filling,
         _in_doubt,
         _duplicates,
         _saturated,
         _hanging,
         _stalled,
         _retrying,
+        _skipped,
     )
     for check in checks:
         for finding in check(job, now):
@@ -212,6 +220,34 @@ def _late_runs(job: JobStatus, now: float) -> Iterator[Diagnosis]:
         yield Diagnosis("overdue", since, message, _count(job, runs), runs[0])
 
 
+def _late_loops(job: JobStatus, now: float) -> Iterator[Diagnosis]:
+    for run in job.open:
+        since = run.loop.progressed_at if run.loop else 0.0
+        if since and _has_tried_too_long(job, run, now, since) and not _keeps_failing(job, run, now):
+            message = f"Run {run.id} has completed no item for {now - since:.0f} s: {run.error or _why_late(job, run)}"
+            yield Diagnosis("overdue", since, message, 1, run)
+
+
+def _filling(job: JobStatus, now: float) -> Iterator[Diagnosis]:
+    if job.share_used > SHARE_USED_MAX:
+        message = (
+            f"Its items use {min(job.share_used, 1):.0%} of the space that the Raft group has for this job, and its "
+            "loops wait at 100%. If this is more than a passing peak, shorten retention=, or move to PostgreSQL."
+        )
+        yield Diagnosis("storage_nearly_full", now, message)
+
+
+def _skipped(job: JobStatus, now: float) -> Iterator[Diagnosis]:
+    if skips := [each for each in job.cursor.skipped if each.reported]:
+        first = run_id(skips[0].first_ms)
+        others = f", and so were others up to {run_id(skips[-1].last_ms)}" * (skips[-1].last_ms > skips[0].first_ms)
+        message = (
+            f"The run for {first} was skipped{others}. Make it up with 'tenure jobs run {job.name} --due {first}', "
+            f"or if it is not needed, run 'tenure jobs dismiss {job.name} --only skipped'."
+        )
+        yield Diagnosis("skipped", skips[0].first_ms / 1000, message, len(skips))
+
+
 def _late_schedule(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     if job.next_ms is not None and _is_late(job, now, (job.next_ms + job.about.jitter_ms) / 1000):
         message = f"The run for {run_id(job.next_ms)} has not started. {_why_late(job)}"
@@ -261,6 +297,8 @@ def _in_doubt(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     if runs := [run for run in job.open if run.state == "in_doubt"]:
         sent = [found[1].intents[-1].sent for run in runs if (found := run.work.open_step())]
         message = f"{_runs(job, runs, 'is in doubt', 'are in doubt')}: {runs[0].error}"
+        if sum(call is not None and not call.node_id for call in map(open_call, runs)) > 1:
+            message += f". 'tenure jobs resolve {job.name} --incident' resolves all doubts about lost writes."
         yield Diagnosis("in_doubt", min(sent, default=runs[0].updated), message, _count(job, runs), runs[0])
 
 

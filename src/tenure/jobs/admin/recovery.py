@@ -12,9 +12,12 @@ from tenure.core.index import TAKE_MAX
 from tenure.core.problems import Problem, problem
 from tenure.core.values import moment
 from tenure.health.backend import utc
+from tenure.jobs.admin.reruns import plan_of
+from tenure.jobs.admin.status import JobStatus, read_status
 from tenure.jobs.model import incidents
 from tenure.jobs.model.incidents import Answer
 from tenure.jobs.model.records import IncidentLog, Registration
+from tenure.jobs.model.times import ms_of, run_id
 from tenure.jobs.storage import JobStorage, queues
 from tenure.runtime import logs
 from tenure.runtime.errors import Unavailable, UsageError, VersionConflictError
@@ -83,6 +86,27 @@ def held_work(incident: Incident) -> list[str]:
 
     jobs = [f"{runs(count)} of {job}" for job, count in sorted(incident.held.items())]
     return [*jobs, *(f"the schedule {name}" for name in incident.held_schedules)]
+
+
+async def affected_jobs(storage: JobStorage) -> list[str]:
+    """Return a line for each job that the answer ``"restored"`` would affect now."""
+    found = {job.name: _effect_on(job, ms_of(storage.now())) for job in await read_status(storage)}
+    return [f"{name}: {effect}" for name, effect in found.items() if effect]
+
+
+def _effect_on(job: JobStatus, now_ms: int) -> str:
+    about = job.about
+    is_due = job.next_ms is not None and job.next_ms <= now_ms
+    if about.kind != "job":
+        return "its times until now are skipped" * (is_due and about.kind == "schedule")
+    count = sum(run.origin.delayed_until * 1000 <= now_ms for run in job.open) + job.unread.total()
+    work = [f"up to {count} open run{'s' * (count != 1)}"] * bool(count) + ["its runs that are due"] * is_due
+    if about.once_per == "item":
+        if about.times is None or not (scanned_ms := job.history.scanned_ms or job.cursor.began_ms):
+            work.append("all new items, until a loop is done or the retention has passed")
+        elif (last_ms := plan_of(about).newest(now_ms)) > scanned_ms:
+            work.append(f"all new items, until the loop for {run_id(last_ms)} or a later time is done")
+    return f"steps without a valid key are looked up or in doubt in {', and in '.join(work)}" if work else ""
 
 
 def _what_happened(since: float, until: float, *, copy: bool) -> str:

@@ -32,7 +32,7 @@ from tenure.jobs.model.records import (
 )
 from tenure.jobs.model.times import at
 from tenure.jobs.model.values import Item, unpack
-from tenure.jobs.storage import JobStorage, UnreadableRecords, keys, listing, name_slot, run_key
+from tenure.jobs.storage import JobStorage, UnreadableRecords, capacity, keys, listing, name_slot, run_key
 from tenure.runtime.errors import Unavailable
 
 # The health check, the metrics and the dashboard read this many runs from the front of each queue, and count the rest.
@@ -277,6 +277,7 @@ class JobStatus:
         unreadable: the error message, if some of the job's records could not be decoded.
         in_grace_period: the store grants no leases after a crash or failover, so workers cannot register yet.
         held_until: when the latest incident was answered, or infinity while an open one holds the job's work.
+        share_used: with ``once_per="item"``, the fraction of its share of a Raft group that the job uses.
     """
 
     about: Registration
@@ -295,6 +296,7 @@ class JobStatus:
     unreadable: str | None = None
     in_grace_period: bool = False
     held_until: float = 0.0
+    share_used: float = 0.0
 
     @property
     def name(self) -> str:
@@ -359,7 +361,14 @@ async def read_status(storage: JobStorage, name: str | None = None, limit: float
         await _add_newest_run(storage, job)
     await _add_hanging_calls(storage, jobs)
     await _add_incident(storage, jobs.values())
+    await _add_shares(storage, [job for job in jobs.values() if job.about.once_per == "item"])
     return sorted(jobs.values(), key=lambda job: job.name)
+
+
+async def _add_shares(storage: JobStorage, jobs: Sequence[JobStatus]) -> None:
+    shares = await capacity.shares_used(storage) if jobs and storage.backend.limits_records else {}
+    for job in jobs:
+        job.share_used = shares.get(job.name, 0.0)
 
 
 async def _add_incident(storage: JobStorage, jobs: Iterable[JobStatus]) -> None:

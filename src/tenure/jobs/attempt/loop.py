@@ -17,10 +17,9 @@ from typing import Any, Final, Literal
 from tenure.jobs.attempt.calls import next_page
 from tenure.jobs.attempt.claim import EndAttempt
 from tenure.jobs.attempt.supervisor import CallSupervisor
-from tenure.jobs.definition import Definition
 from tenure.jobs.model import incidents, states
 from tenure.jobs.model.codec import size_of
-from tenure.jobs.model.records import Control, LoopProgress, RetryPause, StoredRun, Swept
+from tenure.jobs.model.records import Cursor, JobHistory, LoopProgress, StoredRun, Swept
 from tenure.jobs.model.values import Item, as_item, item_text
 from tenure.jobs.storage import ID_MAX_CHARACTERS, capacity, key_of, keys, queues
 from tenure.jobs.sweep import SEEN_RESOLUTION, outcomes_since, retained_since
@@ -40,31 +39,10 @@ ONCE_PER_CHANGED: Final = (
 )
 # One item that kills its workers is slowed down by itself. The loop pauses after more deaths than one item can cause.
 PAUSE_AFTER_DEATHS: Final = states.DEATHS_MAX + 1
-# A loop pauses after this many consecutive items have failed, because the external service is probably down. The
-# thresholds get further apart, because the cause may just be a series of bad items followed by good ones.
-PAUSE_AFTER_MISSES: Final = (10, 20, 40, 80, 160)
-PAUSE_EVERY_MISSES: Final = 100
-PAUSE_MAX_S: Final = 60.0
 OUTCOMES_EXPIRED: Final = "the rerun has stopped, because the retention of the loop's items has passed: cancel it"
 
 Meeting = Literal["started", "skipped", "counted"]
 """What a loop did with an item. In a rerun, an item that already has a run may be ``"counted"`` by the first pass."""
-
-
-def pauses_after(misses: int, leaves_doubt: bool) -> bool:
-    """Return whether a loop pauses after this many failed items. If failures leave doubts, it probes one at a time."""
-    beyond = misses - PAUSE_AFTER_MISSES[-1]
-    probes = leaves_doubt and misses >= PAUSE_AFTER_MISSES[0]
-    return probes or misses in PAUSE_AFTER_MISSES or (beyond > 0 and beyond % PAUSE_EVERY_MISSES == 0)
-
-
-def count_miss(job: Definition, streak: LoopProgress | RetryPause, item: StoredRun, *, paused: bool) -> float | None:
-    """Add a failed item to a series of failures, and return the seconds for which a new pause must last, if any."""
-    streak.misses += 1
-    if paused or not pauses_after(streak.misses, states.is_unsafe_to_repeat(item, job.io.now())):
-        return None
-    streak.pauses += 1
-    return min(PAUSE_MAX_S, job.retry.delay(streak.pauses, job.io.random()))
 
 
 class Loop:
@@ -82,7 +60,9 @@ class Loop:
         self._storage = self.claim.storage
         # The identity of the items must not change in the middle of a loop, even if a new release changes ``once_per``.
         self.progress = self._run.loop = self._run.loop or LoopProgress(self._job.once_per)
-        self.progress.slowed = self.exhausted = False
+        self.progress.brake.until = 0.0
+        self.progress.progressed_at = self.progress.progressed_at or self._storage.now()
+        self.exhausted = False
         self._page: deque[Any] = deque()
         # The pending items move from the first of these to the second, and then to the third, which says what the
         # loop did with each.
@@ -132,17 +112,23 @@ class Loop:
             work.deaths = 0
             if progress.deaths >= PAUSE_AFTER_DEATHS:
                 delay_s = self._job.retry.delay_after_deaths(progress.deaths, self._storage.random())
-                raise self._slowed(f"{progress.deaths} workers in a row have died during its items", delay_s)
+                raise self.postponed(f"{progress.deaths} workers in a row have died during its items", delay_s)
             await self.claim.save(self._storage)
 
-    def _slowed(self, reason: str, delay_s: float) -> EndAttempt:
-        self.progress.slowed = True
-        return EndAttempt(states.postponed(self._run, reason, self._storage.now() + delay_s))
+    def postponed(self, reason: str, delay_s: float) -> EndAttempt:
+        self.progress.brake.until = self._storage.now() + delay_s
+        return EndAttempt(states.postponed(self._run, reason, self.progress.brake.until))
 
-    async def note_outcomes(self) -> None:
-        """Record which outcomes the loop relies on, in case an operator retries or reruns it much later."""
-        if self.progress.once_per == "item" and self._run.outcomes_since is None:
-            self._run.outcomes_since = await outcomes_since(self._job, self._storage, self._storage.latest())
+    async def note_earlier_loops(self) -> None:
+        """Record what the loop relies on, in case of an incident, or of a retry or rerun much later."""
+        job = self._job
+        if self.progress.once_per == "item" and self.position() is None and self.progress.rerun_at is None:
+            await self._storage.record_history(job.name)
+            history = await self._storage.read(JobHistory, job.name) or JobHistory()
+            self._run.outcomes_since = self._run.outcomes_since or outcomes_since(job, history, self._storage.latest())
+            if job.plan is not None:
+                scanned_ms = history.scanned_ms or (await self._storage.read(Cursor, job.name) or Cursor()).began_ms
+                self._run.origin.unscanned_ms = job.plan.after(scanned_ms) if scanned_ms else None
 
     async def check_once_per(self) -> None:
         """Wait while items are open under the other ``once_per``, because this loop would not recognize them.
@@ -158,16 +144,8 @@ class Loop:
             queue = queues.of_state(state, job.name, "item")
             for first in await self._storage.index_page(queue, (queue, 0, ""), 1):
                 if keys.is_once_per_item(first.key) != (once_per == "item"):
-                    raise self._slowed(ONCE_PER_CHANGED, RECHECK_S)
+                    raise self.postponed(ONCE_PER_CHANGED, RECHECK_S)
         job.checked_once_per = once_per
-
-    def succeeded(self) -> None:
-        self.progress.misses = self.progress.pauses = 0
-
-    def missed(self, item: StoredRun) -> float | None:
-        """Count an item that its first attempt did not complete, and return the seconds to pause, if any."""
-        self.progress.unfinished += 1
-        return count_miss(self._job, self.progress, item, paused=self.progress.slowed)
 
     async def finish(self) -> None:
         """Bring the cursor up to date for the write that ends the attempt, and drop the items that have not started."""
@@ -178,21 +156,20 @@ class Loop:
             await self._save()
 
     async def note_full_scan(self) -> None:
-        """Record that every item has a run, which can end the effect of an incident on the job's new items."""
+        """Record that every item has a run, which lets older items expire and can end the effect of an incident."""
         storage = self._storage
-        name = self._job.name
-        if self._run.outcomes_since is not None:
-            # The loop has extended the retention of its items, so it no longer relies on its predecessor.
-            self._run.outcomes_since = max(self._run.outcomes_since, retained_since(self._job, self._run.created))
-
-        def change(control: Control) -> None:
-            control.scanned_at = storage.latest()
-
-        # Arguments may select only some of the items, such as those of one tenant.
-        if self.progress.once_per == "item" and not self._run.args and await storage.knows_losses():
-            began = self._run.execution.began or 0.0
-            if incidents.is_first_scan(await storage.incidents(), storage.control(name).scanned_at, began):
-                await storage.change_control(name, change)
+        run = self._run
+        if self.progress.once_per != "item":
+            return
+        if self.progress.items:
+            # The end of an item is rounded to a millisecond.
+            run.outcomes_since = retained_since(self._job, run.created) if self.progress.skipped else run.created - 1e-3
+            if self._job.plan is None or (run.origin.due_ms and not run.origin.requested and not run.origin.made_up):
+                self.progress.met_since = run.outcomes_since
+        if run.origin.unscanned_ms is None and await storage.knows_losses():
+            scanned_at = storage.control(run.job).scanned_at
+            if incidents.is_first_scan(await storage.incidents(), scanned_at, run.execution.began or 0.0):
+                await storage.change_control(run.job, lambda control: setattr(control, "scanned_at", storage.latest()))
 
     async def _next_batch(self, least: int) -> None:
         if self._resumed:
@@ -215,15 +192,15 @@ class Loop:
             if runs:
                 await capacity.check_room(self._storage, self._job.name, ITEM_BYTES * len(runs))
         except Unavailable as error:
-            raise self._slowed(error.detail, RECHECK_S) from None
+            raise self.postponed(error.detail, RECHECK_S) from None
         self._to_create += runs
 
     async def _fetch_page(self) -> None:
-        if ended := await self.supervisor.call(self._run.work, next_page(self._position(), self._page), "each"):
+        if ended := await self.supervisor.call(self._run.work, next_page(self.position(), self._page), "each"):
             raise ended
         self.exhausted = not self._page
 
-    def _position(self) -> Item | None:
+    def position(self) -> Item | None:
         return self.progress.pending[-1] if self.progress.pending else self.progress.after
 
     def _take_batch(self, least: int) -> list[Item]:
@@ -233,7 +210,7 @@ class Loop:
         if not self.claim.worker.direct:
             in_time = int(self._batch_size * BATCH_S / max(now - self._batch_began, 1e-3))
             wanted = max(least, min(in_time, 2 * self._batch_size, BATCH_MAX))
-        batch = [self._checked(self._page.popleft(), self._position())]
+        batch = [self._checked(self._page.popleft(), self.position())]
         size = 0
         # An invalid item starts a batch of its own, so that the items before it are processed.
         with contextlib.suppress(EndAttempt):
@@ -311,6 +288,8 @@ class Loop:
             # The record is left over from an earlier loop with the same id.
             run.revision = found.revision
             return True
+        if not is_new:
+            self.progress.progressed_at = self._storage.now()
         if per_item:
             await self._note_seen(found)
         if is_new or not self.progress.has_counted(item):

@@ -103,6 +103,8 @@ async def apply_resolutions(invocation: Invocation, default: Resolution | None =
             return True
         elif resolution.by != "worker":
             default = default or resolution
+            if resolution.later_steps:
+                run.work.checked_until = step.checked_until
     settled = unknown != step.intents
     step.intents = unknown
     if not unknown and default is not None and default.new_key:
@@ -327,7 +329,8 @@ class Steps:
 
         That call is then handled like any other call with an unknown outcome.
         """
-        if (period := incidents.lost_call(self.invocation.claim.exposure, step.checked_until)) is not None:
+        checked_until = max(step.checked_until, self.invocation.run.work.checked_until)
+        if (period := incidents.lost_call(self.invocation.claim.exposure, checked_until)) is not None:
             step.key_ttl = min(key_ttl, step.key_ttl) if step.intents else key_ttl
             sent = min([period.since, *(intent.sent for intent in step.intents)])
             step.intents.insert(0, Intent(ms_of(period.ended), "", sent))

@@ -244,6 +244,8 @@ def _refusal(job: Definition, run: StoredRun) -> str | None:
         return f"this run belongs to {was}, but {job.name!r} is now {now}: {advice}"
     if origin.loop is None:
         origin.loop = job.each is not None
+    if origin.loop and run.args and run.loop is None and job.once_per == "item":
+        return f'this run has arguments, but the job now has once_per="item": {advice}'
     if (origin.loop or run.item is not None) != (job.each is not None):
         was, now = ("with", "has no each=") if job.each is None else ("without", "is a loop")
         return f"this run was submitted {was} each=, but the job now {now}: {advice}"

@@ -8,6 +8,7 @@ loses a scheduled run.
 from __future__ import annotations
 
 import contextlib
+import copy
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
@@ -26,13 +27,14 @@ from tenure.jobs.model.records import (
     SKIPS_KEPT,
     Control,
     Cursor,
+    JobHistory,
     Registration,
     Skip,
     SkipReason,
     StoredRun,
 )
 from tenure.jobs.model.times import Plan, ms_of, run_id
-from tenure.jobs.storage import JobStorage, run_key
+from tenure.jobs.storage import JobStorage, queues, run_key
 from tenure.jobs.sweep import outcomes_since
 from tenure.runtime import logs
 from tenure.runtime.errors import VersionConflictError
@@ -87,6 +89,15 @@ def decide(plan: Plan, last_ms: int, now_ms: int, gaps: Sequence[Gap], waiting_s
     through_ms = due - 1 if runs else now_ms - grace_ms
     skipped = _skips(plan, first, through_ms, gaps)
     return Decision(due if runs else None, due if runs else skipped[-1].last_ms if skipped else last_ms, skipped)
+
+
+def _decide_after_retries(plan: Plan, cursor: Cursor, now_ms: int, gaps: list[Gap], waiting_since_ms: int) -> Decision:
+    """Like ``decide``, but run every time that a turn of retries has delayed."""
+    if plan.catch_up != "all" and plan.after(cursor.last_ms) <= cursor.delayed_to_ms:
+        plan = copy.copy(plan)
+        plan.catch_up = "all"
+        gaps = [*gaps, Gap(0, cursor.delayed_from_ms - 1, "missed")]
+    return decide(plan, cursor.last_ms, now_ms, gaps, waiting_since_ms)
 
 
 def _gap_at(gaps: Sequence[Gap], time_ms: int) -> Gap | None:
@@ -167,7 +178,8 @@ def _new_cursor(job: Definition, lost_ms: int) -> Cursor:
     if job.plan is None or job.cursor_ms is None or lost_ms < seen_ms:
         # No lost writes were detected, but other workers may have executed later runs. A ``tenure.scheduled`` function
         # must never repeat a run, so its cursor is not moved back to the last known position.
-        return Cursor(start_ms if job.single_attempt else min(seen_ms, start_ms))
+        began_ms = 0 if lost_ms or job.cursor_ms else start_ms
+        return Cursor(start_ms if job.single_attempt else min(seen_ms, start_ms), began_ms=began_ms)
     # The last run's record was lost too, so it is unknown whether that run finished.
     unknown = [Skip(seen_ms, seen_ms, "lost_writes")] if job.plan.newest(seen_ms) == seen_ms else []
     return Cursor(min(seen_ms, start_ms), skipped=unknown)
@@ -190,7 +202,8 @@ async def tick(job: Definition, worker: Worker, runner: Runner, waiting_since_ms
     if run is None:
         again_ms = plan.after(began_ms)
         if plan.catch_up == "none" and (first_ms := plan.after(cursor.last_ms)) < again_ms and not _is_paused(job):
-            again_ms = min(again_ms, first_ms + plan.jitter_ms + MISSED_AFTER_MS)
+            missed_ms = first_ms + plan.jitter_ms + MISSED_AFTER_MS
+            again_ms = min(again_ms, missed_ms if missed_ms > began_ms else began_ms + MISSED_AFTER_MS)
         return Tick(Disposition("not_now"), again_ms / 1000)
     # With ``catch_up="none"``, wait only briefly for the resources, because a late run is skipped anyway.
     wait_s = LEASE_WAIT_S if plan.catch_up == "none" else worker.resource_wait_s
@@ -216,8 +229,14 @@ async def _next(job: Definition, waiting_since_ms: int) -> tuple[Cursor, StoredR
         assert job.plan is not None
         # A release with a different schedule may have written ``next_ms``, so check that it is still correct.
         current = cursor.revision and not decision.skipped and cursor.next_ms == job.plan.after(cursor.last_ms)
-        if run is not None or current or await _advance(job, cursor, decision, None):
+        if run is not None or current or await _has_running_items(job) or await _advance(job, cursor, decision, None):
             return cursor, run
+
+
+async def _has_running_items(job: Definition) -> bool:
+    """Such items may be retries, whose worker will keep the times that they delay from being skipped."""
+    queue = queues.of_state("running", job.name, "item")
+    return job.each is not None and bool(await job.io.index_page(queue, (queue, 0, ""), 1))
 
 
 async def _decide(job: Definition, waiting_since_ms: int) -> tuple[Cursor, Decision, StoredRun | None]:
@@ -235,7 +254,7 @@ async def _decide(job: Definition, waiting_since_ms: int) -> tuple[Cursor, Decis
     run = None
     if not control.blocks_run(job.version) and not (job.single_attempt and incidents.open):
         gaps = gaps_of(control, incidents, single_attempt=job.single_attempt)
-        decision = decide(plan, cursor.last_ms, ms_of(storage.earliest()), gaps, waiting_since_ms)
+        decision = _decide_after_retries(plan, cursor, ms_of(storage.earliest()), gaps, waiting_since_ms)
     is_urgent = decision.due_ms is not None and _due_time_goes_first(plan, cursor, control)
     if (wanted := cursor.to_make_up(control)) and not is_urgent and not _is_paused(job):
         decision = Decision(None, cursor.last_ms, [])
@@ -309,7 +328,18 @@ async def _start(
         return Disposition("taken")
     # This worker has just advanced the cursor to the run.
     found.origin.unverified = False
-    return await attempt(job, worker, runner, found, resources)
+    outcome = await attempt(job, worker, runner, found, resources)
+    await _pass_on_delay(job, cursor)
+    return outcome
+
+
+async def _pass_on_delay(job: Definition, cursor: Cursor) -> None:
+    """A loop that retries have delayed can delay the next one. Keep that time too, while the loops are catching up."""
+    now_ms = ms_of(job.io.now())
+    if job.plan is not None and cursor.last_ms <= cursor.delayed_to_ms:
+        next_ms = job.plan.after(cursor.last_ms)
+        if next_ms <= now_ms < cursor.delayed_to_ms + next_ms - cursor.last_ms:
+            await job.io.write(job.name, replace(cursor, delayed_to_ms=now_ms))
 
 
 async def _finish_previous(
@@ -333,7 +363,11 @@ async def _finish_previous(
 
 def _add_skip(plan: Plan, cursor: Cursor, skip: Skip) -> None:
     last = cursor.skipped[-1] if cursor.skipped else None
-    if last is not None and last.reason == skip.reason and plan.after(last.last_ms) == skip.first_ms:
+    if (
+        last
+        and (last.reason, last.reported) == (skip.reason, skip.reported)
+        and plan.after(last.last_ms) == skip.first_ms
+    ):
         last.last_ms = skip.last_ms
     else:
         cursor.skipped = [*cursor.skipped, replace(skip)][-SKIPS_KEPT:]
@@ -359,7 +393,10 @@ async def _advance(job: Definition, cursor: Cursor, decision: Decision, run: Sto
     assert job.plan is not None
     for skip in decision.skipped:
         if job.once_per == "item":
-            skip.outcomes_since = await outcomes_since(job, job.io, skip.first_ms / 1000)
+            history = await job.io.read(JobHistory, job.name) or JobHistory()
+            skip.outcomes_since = outcomes_since(job, history, skip.first_ms / 1000)
+        is_rare = job.plan.after(skip.last_ms) - skip.last_ms > job.late_after * 1000
+        skip.reported = is_rare and job.plan.catch_up != "none" and not job.single_attempt
         _add_skip(job.plan, cursor, skip)
     cursor.last_ms = decision.last_ms
     cursor.next_ms = job.plan.after(decision.last_ms)

@@ -12,11 +12,12 @@ from tenure.jobs.attempt.claim import LEASE_WAIT_S, Claim, ClaimLost, Worker
 from tenure.jobs.attempt.runners import Runner
 from tenure.jobs.definition import Definition
 from tenure.jobs.execution.executor import Disposition, check_claimable, claim_run, execute, holding, may_claim
-from tenure.jobs.execution.items import run_items, run_loop
+from tenure.jobs.execution.items import Items
 from tenure.jobs.execution.slots import Slot
 from tenure.jobs.model import states
 from tenure.jobs.model.records import StoredRun
-from tenure.jobs.storage import keys, queues, readable_runs
+from tenure.jobs.storage import queues, readable_runs
+from tenure.runtime.errors import CoordinationError
 
 # How often a turn that waits for its leases checks whether it still has a run to execute.
 WAITING_POLL_S: Final = 2.0
@@ -45,9 +46,14 @@ async def attempt(
         if slot is not None and not slot.granted and not (await slot.wait() and _may_still_start(claim)):
             await _unclaim(claim)
             return Disposition("taken")
-        await execute(claim, runner, (lambda: None) if slot is None else slot.free, run_loop)
+        items = None if job.each is None else Items(job, worker, runner, resources)
+        succeeded = slot.free if slot and not items else lambda: None
+        ended_early = await execute(claim, runner, succeeded, items.run_loop if items else None)
     finally:
         claim.close()
+    if items and not ended_early:
+        with contextlib.suppress(CoordinationError):
+            await items.retry(after_loop=True)
     return Disposition("attempted")
 
 
@@ -69,15 +75,14 @@ async def take_turn(job: Definition, worker: Worker, runner: Runner, kind: queue
     """
     storage = job.io
     await storage.refresh_controls(worker.controls_age_s)
-    names = job.resources or ((keys.retries_lease_name(job.name),) if kind == "item" else ())
     wait_s = worker.resource_wait_s if job.shares_resources else LEASE_WAIT_S
-    async with holding(job, names, 0.0 if worker.direct else wait_s, _is_still_due(job, kind)) as held:
+    async with holding(job, job.resources, 0.0 if worker.direct else wait_s, _is_still_due(job, kind)) as held:
         if held is None:
             return Disposition("blocked")
         if not (due := job.due_queues(kind)):
             return Disposition("idle")
         if kind == "item":
-            return await run_items(job, worker, runner, held if job.resources else ())
+            return await Items(job, worker, runner, held).retry(after_loop=False)
         return await _attempt_next(job, worker, runner, held, Want("", due, job.version, 1))
 
 

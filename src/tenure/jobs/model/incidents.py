@@ -130,10 +130,13 @@ def exposure(run: StoredRun, incidents: Incidents, scanned_at: float, retention:
 def _exposed_since(run: StoredRun, period: LostPeriod, scanned_at: float, retention: float) -> float | None:
     origin = run.origin
     is_known_copy = period.copy and period.ended < math.inf
-    # Any lost loop may have processed an item, but nothing remembers its outcome beyond the retention.
-    unscanned_until = min(period.ended + retention, scanned_at if scanned_at > period.ended else math.inf)
-    if run.item is not None and run.item.once_per == "item" and run.created <= unscanned_until and not is_known_copy:
-        return period.since
+    if run.item is not None and run.item.once_per == "item" and not is_known_copy:
+        # A lost loop may have processed the item. A schedule tells when there can have been one.
+        if origin.unscanned_ms is None:
+            if run.created <= min(period.ended + retention, scanned_at if scanned_at > period.ended else math.inf):
+                return period.since
+        elif origin.unscanned_ms / 1000 <= period.ended:
+            return max(period.since, min(origin.unscanned_ms / 1000, run.item.loop_created))
     # The original may have been serving until the answer, but no longer.
     if origin.delayed_until > period.ended and not is_known_copy:
         return None

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any, ClassVar, Final, Literal
 
 from tenure.core.codec import NOT_STORED
+from tenure.jobs.model.brake import Brake
 from tenure.jobs.model.codec import Part, Stored
 from tenure.jobs.model.values import Item
 
@@ -166,6 +167,7 @@ class Origin(Group):
         outbox_written: when the outbox row was inserted, for a run that was submitted in a transaction.
         delayed_until: the earliest start of a run that was submitted with a delay, or 0.
         traceparent: the W3C trace context in which the run was submitted.
+        unscanned_ms: for a loop and its items, the first scheduled time after ``JobHistory.scanned_ms`` when it began.
     """
 
     loop: bool | None = False
@@ -178,6 +180,7 @@ class Origin(Group):
     delayed_until: float = 0.0
     traceparent: str | None = None
     made_up: bool = False
+    unscanned_ms: int | None = None
 
 
 @dataclass
@@ -193,6 +196,7 @@ class Work(Group):
         failing_since: the time of the first failed attempt since the last progress.
         no_slot_since: since when the attempts have ended because they got no slot of a ``Limit``.
         key_salt: a random part of the idempotency keys of an item that is done again.
+        checked_until: as in ``Step``, for the steps that have not started.
     """
 
     steps: dict[str, Step] = field(default_factory=dict)
@@ -204,6 +208,7 @@ class Work(Group):
     failing_since: float | None = None
     no_slot_since: float | None = None
     key_salt: str = ""
+    checked_until: float = 0.0
 
     @property
     def has_missing_result(self) -> bool:
@@ -240,12 +245,14 @@ class LoopProgress(Part):
         pending: the items that follow ``after`` and may already have a run.
         items, skipped: the number of items up to ``after``, and how many of them an earlier loop had already taken.
         unfinished, cancelled: the number of items that their first attempt left open, or ended with ``Cancel``.
-        misses, pauses: the number of consecutive such items, and how often the loop has paused because of them.
-        slowed: the loop is waiting to spare an external service or for space, so it still counts as in progress.
+        brake: has an ``until`` while the loop waits for a service or for space, and still counts as in progress.
+        progressed_at: when the loop began, or last completed or skipped an item.
         deaths: how many workers have died in this loop since an item's attempt last ended.
         cleaned: the loop has finished, and the records of its items may have been deleted.
         rerun_at: when an operator last made the finished loop start again.
         counted_through: the furthest that ``after`` had got before that.
+        met_since: an item whose retention began before this time was not among the loop's items, and may expire.
+            It stays 0 for an empty loop, and for the extra runs and backfills of a schedule.
     """
 
     once_per: OncePer
@@ -255,13 +262,13 @@ class LoopProgress(Part):
     skipped: int = 0
     unfinished: int = 0
     cancelled: int = 0
-    misses: int = 0
-    pauses: int = 0
+    brake: Brake = field(default_factory=Brake)
+    progressed_at: float = 0.0
     deaths: int = 0
-    slowed: bool = False
     cleaned: bool = False
     rerun_at: float | None = None
     counted_through: Item | None = None
+    met_since: float = 0.0
 
     def has_counted(self, item: Any) -> bool:
         """Return whether ``items`` already includes this item if it had a run before the rerun."""
@@ -363,6 +370,7 @@ class Resolution(Stored):
 
     Attributes:
         run: the key of the run's record. The resolution is kept for as long as that run is open.
+        later_steps: the run's later steps were not called during the lost period either.
     """
 
     done: bool
@@ -371,6 +379,7 @@ class Resolution(Stored):
     result_missing: bool = False
     new_key: bool = False
     run: str = field(default="", compare=False)
+    later_steps: bool = field(default=False, compare=False)
 
 
 @dataclass
@@ -462,12 +471,16 @@ class Control(Stored):
 
 @dataclass
 class Skip(Part):
-    """An inclusive range of scheduled times that were skipped. A loop that makes one up gets ``outcomes_since``."""
+    """An inclusive range of scheduled times that were skipped. A loop that makes one up gets ``outcomes_since``.
+
+    ``reported`` makes the range a problem, until an operator dismisses it.
+    """
 
     first_ms: int
     last_ms: int
     reason: SkipReason
     outcomes_since: float | None = None
+    reported: bool = False
 
 
 @dataclass
@@ -480,6 +493,8 @@ class Cursor(Stored):
         followed_ms: the ``Control.requested_ms`` of the last ``run_now`` request for which a run was created.
         newest: the id of the most recently created run.
         skipped: the most recent ranges of skipped times, oldest first. A time leaves them when it is made up.
+        delayed_from_ms, delayed_to_ms: retries have kept these times from starting, so ``catch_up`` skips none of them.
+        began_ms: when the schedule began, unless the store may have lost an earlier cursor.
     """
 
     last_ms: int = 0
@@ -487,6 +502,9 @@ class Cursor(Stored):
     followed_ms: int = 0
     newest: str | None = None
     skipped: list[Skip] = field(default_factory=list)
+    delayed_from_ms: int = 0
+    delayed_to_ms: int = 0
+    began_ms: int = 0
 
     def has_passed(self, origin: Origin) -> bool:
         """Return whether the cursor has been advanced to the scheduled or requested run with this origin."""
@@ -517,6 +535,8 @@ class Summary(Part):
     items_split: int = 0
     items_skipped: int = 0
     items_cancelled: int = 0
+    scanned_ms: int = field(default=0, kw_only=True, compare=False, metadata=NOT_STORED)
+    met_since: float = field(default=0.0, kw_only=True, compare=False, metadata=NOT_STORED)
     traceback: str | None = field(default=None, kw_only=True, compare=False, metadata=NOT_STORED)
 
 
@@ -532,17 +552,23 @@ class Streak(Part):
 
 @dataclass
 class JobHistory(Stored):
-    """A job's most recent finished runs, newest first, and its latest failures. Used only for monitoring.
+    """A job's most recent finished runs, newest first, and its latest failures.
 
     Attributes:
         worker_left: when a worker last stopped executing the job, or was found dead.
+        scanned_ms: the latest scheduled time whose loop is done, with ``once_per="item"``.
+        met_since: the latest ``LoopProgress.met_since`` of a loop that is done.
     """
 
     runs: list[Summary] = field(default_factory=list)
     failures: Streak | None = None
     worker_left: float = 0.0
+    scanned_ms: int = 0
+    met_since: float = 0.0
 
     def add(self, run: Summary) -> None:
+        self.scanned_ms = max(self.scanned_ms, run.scanned_ms)
+        self.met_since = max(self.met_since, run.met_since)
         same = [each for each in self.runs if (each.id, each.began) == (run.id, run.began)]
         # A loop ends a second time after a rerun, and a schedule's function can succeed after its run was failed.
         if same and run.ended <= same[0].ended and (same[0].state, run.state) != ("failed", "done"):
@@ -585,20 +611,6 @@ class Swept(Stored):
     def may_have_deleted_items_of(self, loop: StoredRun) -> bool:
         """Return whether an outcome that the loop has seen, or would have seen at its own time, may be gone."""
         return (loop.loop is not None and loop.loop.cleaned) or self.may_have_deleted(loop.outcomes_since)
-
-
-@dataclass
-class RetryPause(Stored):
-    """Slows down the retries of a job's items, whichever worker makes them.
-
-    Attributes:
-        until: no item may be retried before this time.
-        misses, pauses: as in ``LoopProgress``, for consecutive failed retries.
-    """
-
-    until: float = 0.0
-    misses: int = 0
-    pauses: int = 0
 
 
 @dataclass

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Final, Literal, NamedTuple
 
+from tenure.jobs.model.brake import Brake
 from tenure.jobs.model.codec import size_of
 from tenure.jobs.model.records import (
     HANGING_MAX,
@@ -172,7 +173,7 @@ def is_unsafe_to_repeat(run: StoredRun, now: float) -> bool:
 
 def is_slowed_down(run: StoredRun) -> bool:
     """Return whether a partly processed loop is backing off, in which case it still counts as in progress."""
-    return run.state == "waiting" and run.loop is not None and (run.loop.slowed or may_kill_worker(run))
+    return run.state == "waiting" and run.loop is not None and (run.loop.brake.until > 0 or may_kill_worker(run))
 
 
 # Changes made on submission.
@@ -455,7 +456,7 @@ def _finish(run: StoredRun, event: Event, now: float) -> None:
     # A cancelled run also keeps its unfinished steps, because an operator may need to complete or undo them manually.
     run.work = Work(steps if run.state == "cancelled" else {name: step for name, step in steps.items() if step.done})
     if run.loop is not None:
-        run.loop = replace(run.loop, pending=[], misses=0, pauses=0, slowed=False)
+        run.loop = replace(run.loop, pending=[], brake=Brake())
 
 
 def trim(run: StoredRun) -> None:
@@ -481,7 +482,9 @@ def reopen(run: StoredRun, now: float) -> None:
     run.work = Work()
     run.origin = replace(run.origin, bypassed_pause=None)
     furthest = loop.counted_through if loop.after is None or loop.has_counted(loop.after) else loop.after
-    run.loop = replace(loop, after=None, cancelled=0, rerun_at=round(now, 6), counted_through=furthest)
+    run.loop = replace(
+        loop, after=None, cancelled=0, progressed_at=0.0, rerun_at=round(now, 6), counted_through=furthest
+    )
 
 
 def revive(run: StoredRun) -> None:
@@ -508,6 +511,7 @@ def summary(run: StoredRun) -> Summary:
     assert run.state == "done" or run.state == "cancelled" or run.state == "failed"
     execution = run.execution
     loop = run.loop
+    is_scan = loop is not None and loop.once_per == "item" and run.state == "done"
     return Summary(
         run.id,
         run.state,
@@ -521,6 +525,8 @@ def summary(run: StoredRun) -> Summary:
         loop.unfinished if loop else 0,
         loop.skipped if loop else 0,
         loop.cancelled if loop else 0,
+        scanned_ms=(run.origin.due_ms or 0) if is_scan and not run.origin.requested else 0,
+        met_since=loop.met_since if loop and is_scan else 0.0,
         traceback=run.traceback if run.state == "failed" else None,
     )
 

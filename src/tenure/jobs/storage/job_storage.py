@@ -16,6 +16,7 @@ from tenure.core.backend import Backend, Loss, Write, group_of
 from tenure.core.index import TAKE_MAX, Position
 from tenure.core.values import LeaseInfo, LeasePeriod
 from tenure.jobs.model import incidents, states
+from tenure.jobs.model.brake import Brake
 from tenure.jobs.model.codec import S, Unreadable, decode
 from tenure.jobs.model.incidents import Incidents, incidents_of
 from tenure.jobs.model.logs import RecentFailures, log_transition
@@ -29,7 +30,6 @@ from tenure.jobs.model.records import (
     Owner,
     Registration,
     Resolution,
-    RetryPause,
     StoredRun,
     Summary,
     Swept,
@@ -296,7 +296,7 @@ class JobStorage(BackendAccess):
             problems += [(key.removeprefix(folder), error) for key, error in unreadable]
         return {key.removeprefix(folder): record for key, record in found.items() if key != keys.INCIDENTS}
 
-    async def write(self, job: str, record: Registration | Cursor | JobHistory | Swept | RetryPause) -> bool:
+    async def write(self, job: str, record: Registration | Cursor | JobHistory | Swept | Brake) -> bool:
         key = keys.FOLDERS[type(record)] + name_slot(job)
         now = self.now()
         if written := await self._try_save(key, record):

@@ -10,7 +10,7 @@
 ``job/about/JOB``                           a ``Registration``
 ``job/control/JOB``                         a ``Control``; ``job/control/.incidents`` holds the ``IncidentLog``
 ``job/cursor/JOB``, ``job/history/JOB``     a ``Cursor`` and a ``JobHistory``
-``job/swept/JOB``, ``job/slowed/JOB``       a ``Swept`` and a ``RetryPause``
+``job/swept/JOB``, ``job/slowed/JOB``       a ``Swept`` and the ``Brake`` of the job's retries
 ``job/worker/ID``                           a ``WorkerRecord``, valid while the lease ``job/.worker/ID`` is held
 ``job/notify/N``                            a recent notification, if the backend cannot attach it to a write
 ==========================================  ===================================================================
@@ -27,7 +27,8 @@ from typing import Final
 
 from tenure.core import arguments
 from tenure.core.limits import JOB_REGISTRATIONS
-from tenure.jobs.model.records import Control, Cursor, JobHistory, Registration, RetryPause, StoredRun, Swept
+from tenure.jobs.model.brake import Brake
+from tenure.jobs.model.records import Control, Cursor, JobHistory, Registration, StoredRun, Swept
 from tenure.jobs.model.values import item_text
 from tenure.runtime.errors import UsageError
 
@@ -55,7 +56,7 @@ FOLDERS: Final[dict[type, str]] = {
     Cursor: "job/cursor/",
     JobHistory: "job/history/",
     Swept: "job/swept/",
-    RetryPause: "job/slowed/",
+    Brake: "job/slowed/",
 }
 
 
