@@ -77,7 +77,8 @@ def not_submittable(name: str) -> UsageError:
 async def add_run(storage: JobStorage, run: StoredRun) -> bool:
     """Store a new run. Returns False if its id is already in use, and raises Unavailable if the backend is full."""
     try:
-        await capacity.check_room(storage, run.job, len(encode(run)))
+        if storage.backend.limits_records:
+            await capacity.check_room(storage, run.job, len(encode(run)))
     except CoordinationError:
         if await storage.peek(key_of(run)) is None:
             raise
