@@ -1,0 +1,147 @@
+"""Serve many keys with three supervisors, kill one of them, and measure how soon all keys are served again."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+import os
+import resource
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import tenure
+from bench.preferred import backend
+from bench.report import ROOT, argument_parser, columns, print_line
+from tenure.core.limits import RENEWED_LEASE_S
+from tenure.testing import eventually
+
+DESCRIPTION = """\
+Three processes run a supervisor with spread=True and the default lease, without a witness. Each call sleeps for 1 ms.
+When each serves its third of the keys, they run for two lease times, and then one is killed.
+
+The run fails if a process has over 300 threads, if a lease is lost, or if the other two have not called the work for
+every key within the lease time plus 5 s.
+"""
+REPLICAS = 3
+THREADS_MAX = 300
+TAKEOVER_MAX_S = RENEWED_LEASE_S + 5
+CALL_S = 0.001
+PATIENCE_S = 300.0
+
+
+class Tally:
+    """Counts what one replica serves, and keeps the counts in a file."""
+
+    def __init__(self, file: Path) -> None:
+        self._file = file
+        self._leases: dict[str, Any] = {}
+        self._lost: list[str] = []
+
+    def served(self, key: str) -> None:
+        lease = tenure.current_lease()
+        if lease is not None and self._leases.get(key) is not lease:
+            self._leases[key] = lease
+            lease.lost.on_set(lambda: self._lost.append(key))
+
+    def publish(self) -> None:
+        threads = 0
+        draft = self._file.with_suffix(".new")
+        while True:
+            threads = max(threads, threading.active_count())
+            counts = {
+                "keys": sum(lease.remaining() > 0 for lease in self._leases.copy().values()),
+                "threads": threads,
+                "lost": len(self._lost),
+                "MiB": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss >> 10,
+                "CPU s": round(time.process_time(), 1),
+            }
+            draft.write_text(json.dumps(counts))
+            draft.replace(self._file)
+            time.sleep(0.5)
+
+
+def replica(address: str, tally: Tally, options: argparse.Namespace) -> None:
+    keys = frozenset(f"tenant-{number}" for number in range(options.keys))
+    coordinator = tenure.connect(address)
+
+    def work(key: str) -> None:
+        tally.served(key)
+        time.sleep(CALL_S)
+
+    async def work_async(key: str) -> None:
+        tally.served(key)
+        await asyncio.sleep(CALL_S)
+
+    threading.Thread(target=tally.publish, daemon=True).start()
+    if options.asyncio:
+        asyncio.run(tenure.aio.Supervisor(coordinator, keys.copy, work_async, spread=True, pause=options.pause).run())
+    else:
+        tenure.serve(tenure.recipes.Supervisor(coordinator, keys.copy, work, spread=True, pause=options.pause))
+
+
+def read(files: list[Path]) -> list[dict[str, Any]]:
+    return [json.loads(file.read_text()) for file in files if file.exists()]
+
+
+def seconds_until_shared(files: list[Path], keys: int) -> float:
+    def is_shared() -> bool:
+        shares = [each["keys"] for each in read(files)]
+        return len(shares) == len(files) and sum(shares) == keys and max(shares) - min(shares) <= 1
+
+    began = time.monotonic()
+    try:
+        eventually(is_shared, PATIENCE_S)
+    except AssertionError:
+        raise SystemExit(f"FAILED: the keys are not all served after {PATIENCE_S:g} s: {read(files)}") from None
+    return time.monotonic() - began
+
+
+def run(options: argparse.Namespace) -> bool:
+    with tempfile.TemporaryDirectory() as home, backend(options.backend, Path(home)) as address, ExitStack() as stack:
+        files = [Path(home, f"replica-{number}") for number in range(REPLICAS)]
+        for file in files:
+            command = [sys.executable, "-m", "bench.keys", *sys.argv[1:], "--replica", address, str(file)]
+            process = subprocess.Popen(command, cwd=ROOT, env={**os.environ, "TENURE_WITNESS": "0"})
+            stack.enter_context(process)
+            stack.callback(process.kill)
+        start_s = seconds_until_shared(files, options.keys)
+        time.sleep(2 * RENEWED_LEASE_S)
+        process.kill()
+        takeover_s = seconds_until_shared(files[:-1], options.keys)
+        counts = read(files)
+    rows = [[str(number), *map(str, each.values())] for number, each in enumerate(counts, 1)]
+    print_line("\n".join(columns(["replica", *counts[0]], rows)))
+    passed = takeover_s <= TAKEOVER_MAX_S and all(
+        each["threads"] <= THREADS_MAX and not each["lost"] for each in counts
+    )
+    print_line(
+        f"{'PASSED' if passed else 'FAILED'}: {options.keys} keys were served {start_s:.1f} s after the start, "
+        f"and again {takeover_s:.1f} s after replica {REPLICAS} was killed"
+    )
+    return passed
+
+
+def main() -> None:
+    parser = argument_parser("bench.keys", DESCRIPTION)
+    parser.add_argument("--keys", type=int, default=10_000, help="number of keys (default 10,000)")
+    parser.add_argument("--asyncio", action="store_true", help="use tenure.aio.Supervisor")
+    parser.add_argument("--pause", type=float, default=1.0, help="seconds between two calls for a key (default 1)")
+    parser.add_argument("--backend", choices=("raft", "postgresql"), default="raft", help="(default raft)")
+    parser.add_argument("--replica", nargs=2, help=argparse.SUPPRESS)
+    options = parser.parse_args()
+    if options.replica:
+        address, file = options.replica
+        replica(address, Tally(Path(file)), options)
+    else:
+        sys.exit(not run(options))
+
+
+if __name__ == "__main__":
+    main()
