@@ -22,12 +22,6 @@ class Op(IntEnum):
     CHECK = 13
     RECORD_PUT = 14
     RECORD_DELETE = 15
-    CANDIDATE_REGISTER = 16
-    CANDIDATE_REFRESH = 17
-    CANDIDATE_UNREGISTER = 18
-    ELECT = 19
-    CANDIDATE_REFRESH_ALL = 20
-    CANDIDATE_ADD = 22
     RECORD_PUT_INDEXED = 23
     RESTORE = 31
 
@@ -43,7 +37,6 @@ class Op(IntEnum):
     MEMBERS = 73
     REVOKE_TOKEN = 74
     RECORD_GET = 80
-    CANDIDATES = 81
     WATCH = 82
     EVENTS = 83
     BACKUP = 84
@@ -76,7 +69,6 @@ class Status(IntEnum):
     FENCED = 9
     VERSION_DIFFERS = 10
     FORGOTTEN = 11
-    NOT_YOUR_TURN = 12
 
     NOT_LEADER = 32
     OVERLOADED = 33
@@ -97,9 +89,6 @@ class LimitCode(IntEnum):
     LEASES_TEXT_MAX_BYTES = 4
     RECORDS_MAX = 5
     RECORDS_MAX_BYTES = 6
-    CANDIDATES_MAX = 7
-    CANDIDATES_MAX_BYTES = 8
-    CANDIDATES_PER_NAME_MAX = 9
 
 
 class Event(IntEnum):

@@ -6,7 +6,7 @@ The limits of the replicated format are compiled into the lease table, so rebuil
 from typing import Final
 
 # The version of the handshake and framing. Two sides with different versions cannot connect.
-PROTOCOL_VERSION: Final = 4
+PROTOCOL_VERSION: Final = 5
 # The format level is the version of the stored and replicated data. A release can read every level up to its own, and a
 # new Raft group starts at the first level.
 FIRST_FORMAT_LEVEL: Final = 1
@@ -23,10 +23,6 @@ RECORDS_MAX_BYTES: Final = 1 << 28
 # What a record's position counts toward RECORDS_MAX_BYTES. The name of each queue counts once.
 POSITION_BYTES: Final = 16
 RECORD_WRITES_KEPT: Final = 1 << 16
-CANDIDATE_INFO_MAX_BYTES: Final = 4096
-CANDIDATES_PER_NAME_MAX: Final = 1024
-CANDIDATES_MAX: Final = 1 << 16
-CANDIDATES_MAX_BYTES: Final = 1 << 26
 STAMP_MAX_MS: Final = 1 << 53
 # An upper bound for event sequence numbers, which will never be reached.
 EVENT_MAX: Final = 1 << 62
@@ -86,7 +82,6 @@ RESERVATIONS_MAX: Final = 1 << 16
 WAITING_PLACES_MAX: Final = 1 << 17
 RECORD_CHANGES_KEPT: Final = 1 << 16
 RECORD_REPLIES_UNSENT_MAX_BYTES: Final = 4 << 20
-CANDIDATE_REPLIES_UNSENT_MAX_BYTES: Final = 4 << 20
 BACKUPS_MAX: Final = 1
 BACKUP_PIECE_BYTES: Final = 1 << 20
 # The memory limit, including overhead, for the recent events that a node keeps for watchers.

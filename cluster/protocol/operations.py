@@ -10,8 +10,6 @@ from typing import Any, Final, Literal, NamedTuple
 
 from tenure.cluster.protocol.codes import Op
 from tenure.cluster.protocol.limits import (
-    CANDIDATE_INFO_MAX_BYTES,
-    CANDIDATES_PER_NAME_MAX,
     FIRST_FORMAT_LEVEL,
     FORMAT_LEVEL_MAX,
     HANDSHAKE_MAX_BYTES,
@@ -94,15 +92,6 @@ FIELDS: Final[dict[str, Field]] = {
     "queue_time": Field("uint", 0, NUMBER_MAX),
     "queue_level": Field("uint", 0, NUMBER_MAX),
     "wakes": Field("queue", optional=True),
-    # Arguments of candidate operations.
-    "candidate": Field("bytes", 1, NODE_ID_MAX_BYTES),
-    "ttl_ms": _LEASE_TIME,
-    "info": Field("bytes", 0, CANDIDATE_INFO_MAX_BYTES),
-    "revision": _UINT,
-    "count": _UINT,
-    "place": Field("uint", 0, CANDIDATES_PER_NAME_MAX - 1),
-    "claim_ms": Field("uint", 0, LEASE_MAX_MS),
-    "passed": Field("bytes", 0, CANDIDATES_PER_NAME_MAX // 8),
     # Arguments of requests that are never written to the log.
     "consistent": _FLAG,
     "prefix": _PREFIX,
@@ -152,12 +141,6 @@ ARGUMENTS: Final[dict[Op, tuple[str, ...]]] = {
         Op.CHECK: "acq_id name token",
         Op.RECORD_PUT: "write_id key value lease_name lease_token expected known",
         Op.RECORD_DELETE: "write_id key lease_name lease_token expected known",
-        Op.CANDIDATE_REGISTER: "name candidate ttl_ms info",
-        Op.CANDIDATE_REFRESH: "name candidate ttl_ms",
-        Op.CANDIDATE_UNREGISTER: "name candidate",
-        Op.CANDIDATE_REFRESH_ALL: "names candidate ttl_ms",
-        Op.ELECT: f"acq_id name {_GRANT} revision count place claim_ms passed",
-        Op.CANDIDATE_ADD: "name candidate ttl_ms info",
         Op.RECORD_PUT_INDEXED: (
             "write_id key value queue queue_time queue_level wakes lease_name lease_token expected known"
         ),
@@ -174,7 +157,6 @@ ARGUMENTS: Final[dict[Op, tuple[str, ...]]] = {
         Op.MEMBERS: "",
         Op.REVOKE_TOKEN: "name token force",
         Op.RECORD_GET: "key",
-        Op.CANDIDATES: "name",
         Op.WATCH: "watch_id prefix after extended",
         Op.EVENTS: "prefix after_event extended",
         Op.BACKUP: "backup_id offset",

@@ -31,8 +31,6 @@ _FRONT = struct.Struct("<8sHHIQ")
 _DIGEST_BYTES: Final = hashlib.sha256().digest_size
 # Upper bound for the timestamps (in milliseconds), log indexes and terms in a header.
 _NUMBER_MAX: Final = 1 << 53
-# The first fields of a table's snapshot, after its name. See ``ext/cluster/table/snapshot.pxi``.
-_TABLE_HEAD: Final = ("level", "epoch", "time_ms", "next_token", "cluster_id", "grants_from", "longest_ms")
 _SCAN_ROWS: Final = 1000
 _USE_ANOTHER_HINT = "do not restore this file; use another backup"
 
@@ -217,7 +215,7 @@ def new_group_state(backup: Backup, members: Sequence[str], longest_ms: int = 0)
     wait_ms = max(longest_ms, _longest_held_ms(table)) if longest_ms else table.longest_ms
     table.apply(batch_of(pack([int(Op.RESTORE), wait_ms]), table.epoch, 0))
     if wait_ms < table.longest_ms:
-        table.restore(_snapshot_with(table, grants_from=table.time_ms + wait_ms, longest_ms=wait_ms))
+        table.shorten_grace_period(wait_ms)
     names = tuple(sorted(members))
     digest = hashlib.sha256(b"tenure group\n")
     digest.update(pack([backup.backup_id, list(names), longest_ms]))
@@ -243,10 +241,9 @@ def inherited_state(backup: Backup, member: str, cluster_id: bytes) -> NewGroupS
     Only the cluster id changes. The leases stay, so each blocks its own name until it ends, as after a restart.
     """
     table = load(backup.state, "the log")
-    # A table without an id still needs INIT, which gives it the node's.
-    state = _snapshot_with(table, cluster_id=table.cluster_id and cluster_id)
+    table.replace_cluster_id(cluster_id)
     wait_ms = max(0, table.grants_from - table.time_ms)
-    return NewGroupState(cluster_id, state, max(backup.index, 2), backup.term, (member,), wait_ms)
+    return NewGroupState(cluster_id, table.snapshot(), max(backup.index, 2), backup.term, (member,), wait_ms)
 
 
 def _longest_held_ms(table: LeaseTable) -> int:
@@ -258,12 +255,3 @@ def _longest_held_ms(table: LeaseTable) -> int:
         for _, _, _, _, remaining_ms, _, lease_ms, *_ in rows:
             longest_ms = max(longest_ms, remaining_ms, lease_ms)
     return longest_ms
-
-
-def _snapshot_with(table: LeaseTable, **changes: object) -> bytes:
-    """Return a snapshot with other values in its first fields, which no operation in a log may change like this."""
-    head = {name: getattr(table, name) for name in _TABLE_HEAD}
-    old, new = (b"".join(map(pack, fields.values())) for fields in (head, head | changes))
-    state = table.snapshot()
-    start = state.index(old)
-    return join_large([state[:start], new, state[start + len(old) :]])

@@ -1,16 +1,14 @@
-"""Handlers for requests about records, candidates, exited clients and Raft group membership."""
+"""Handlers for requests about records, exited clients and Raft group membership."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any
 
-from tenure.cluster._table import LeaseTable
 from tenure.cluster.platform.ports import ChangeOutcome, ReplicatedLog
 from tenure.cluster.protocol.codec import pack, unpack
-from tenure.cluster.protocol.codes import Op, RowFlag, Status
+from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.protocol.limits import (
-    CANDIDATE_REPLIES_UNSENT_MAX_BYTES,
     LEASES_PAGE_MAX,
     RECORD_REPLIES_UNSENT_MAX_BYTES,
     RECORD_WRITES_QUEUED_MAX_BYTES,
@@ -91,36 +89,6 @@ class RecordHandler:
 
         self._context.batcher.submit(packed, written)
         return None
-
-
-class CandidateHandler:
-    """Lists the election candidates for a lease name. Clients choose the winner, and the lease table verifies it."""
-
-    def __init__(self, context: ServerContext) -> None:
-        self._context = context
-
-    def get(self, client: ClientConnection, rid: int, name: bytes) -> bytes | None:
-        return self._context.read(client, rid, lambda: self._candidates(client, name))
-
-    def _candidates(self, client: ClientConnection, name: bytes) -> bytes:
-        if client.connection.unsent() > CANDIDATE_REPLIES_UNSENT_MAX_BYTES:
-            return replies.overloaded("CANDIDATE_REPLIES_UNSENT_MAX_BYTES")
-        return replies.encode(
-            Status.OK, *election_state(self._context.table, name, self._context.cluster_clock.stamp())
-        )
-
-
-def election_state(table: LeaseTable, name: bytes, now_ms: int) -> list[Any]:
-    """Return the fields of a CANDIDATES reply."""
-    revision, last_token, candidates = table.candidates(name, now_ms)
-    slots = [
-        [None if flags & RowFlag.DEAD else node_id, remaining_ms, max_leaders]
-        for _, _, _, node_id, remaining_ms, _, _, max_leaders, _, flags, _ in table.rows(name, now_ms)
-    ]
-    # During the grace period after a restore, even a free lock cannot be acquired. Report this separately, so that the
-    # client does not mistake it for contention.
-    grants_in_ms = max(0, table.grants_from - now_ms)
-    return [now_ms, revision, last_token, slots, grants_in_ms, table.next_event - 1, candidates]
 
 
 class EndedClientHandler:

@@ -28,7 +28,6 @@ from tenure.cluster.server.context import TICK, ServerContext
 from tenure.cluster.server.handlers import (
     GROUP_OPS,
     NO_GROUP,
-    CandidateHandler,
     EndedClientHandler,
     RecordHandler,
     change_group,
@@ -82,7 +81,6 @@ class RequestHandler(RequestHandlerFields):
         self._backups = backups
         self.index = IndexHandler(context)
         self._records = RecordHandler(context, record_watches, self.index.waiting)
-        self._candidates = CandidateHandler(context)
         self._ended_clients = EndedClientHandler(context)
         self.revocations = 0
         self._leases_to_check = 0
@@ -154,8 +152,6 @@ class RequestHandler(RequestHandlerFields):
         if code == Op.RECORD_WATCH:
             watch_id, prefix, after = arguments
             return self._record_watches.watch(client.number, rid, watch_id, prefix, after, False)
-        if code == Op.CANDIDATES:
-            return self._candidates.get(client, rid, *arguments)
         if code == Op.RECORD_PUT or code == Op.RECORD_PUT_INDEXED or code == Op.RECORD_DELETE:
             return self._records.write(client, rid, operation)
         if code == Op.WAIT:
@@ -194,8 +190,8 @@ class RequestHandler(RequestHandlerFields):
         """Handle an operation that must go through the log."""
         context = self._context
         code = operation[0]
-        acquisition = code == Op.ACQUIRE or code == Op.ACQUIRE_ALL or code == Op.ELECT
-        if not context.batcher.queue.takes(acquisition or code == Op.CANDIDATE_REGISTER or code == Op.SESSION_OPEN):
+        acquisition = code == Op.ACQUIRE or code == Op.ACQUIRE_ALL
+        if not context.batcher.queue.takes(acquisition or code == Op.SESSION_OPEN):
             return replies.overloaded("REQUESTS_QUEUED_MAX")
         if code == Op.SESSION_OPEN:
             return self._open_session(client, rid, pack([*operation[:-1], client.connection.hello.incarnation]))

@@ -7,8 +7,8 @@ The table holds leases, sessions, fencing tokens, records and cluster time, in t
 ``LeaseTable`` is the interface for Python. The implementation uses C structures, and creates no Python object per
 operation:
 
-    _parser.pxi           operation parsing           table/candidates.pxi  election candidates and claims
-    table/buffer.pxi      msgpack encoding            table/acquire.pxi     ACQUIRE, ACQUIRE_ALL, ELECT
+    _parser.pxi           operation parsing           table/queues.pxi      ordered index of records
+    table/buffer.pxi      msgpack encoding            table/acquire.pxi     ACQUIRE and ACQUIRE_ALL
     table/arena.pxi       block allocator             table/operations.pxi  other lease and session operations
     table/index.pxi       hash index                  table/batches.pxi     batch header, epoch and time
     table/heap.pxi        expiry heap                 table/snapshot.pxi    writing snapshots
@@ -16,7 +16,6 @@ operation:
     table/replies.pxi     reply encoding              table/queries.pxi     read-only queries
     table/leases.pxi      leases and sessions         table/terms.pxi       parameters shared between leases
     table/records.pxi     records and fenced writes   table/listing.pxi     sorted listings
-    table/queues.pxi      ordered index of records
 
 The invariants that the table maintains are listed in ``docs/architecture.md``.
 """
@@ -43,7 +42,6 @@ include "table/replies.pxi"
 include "table/leases.pxi"
 include "table/records.pxi"
 include "table/queues.pxi"
-include "table/candidates.pxi"
 include "table/acquire.pxi"
 include "table/operations.pxi"
 include "table/batches.pxi"
@@ -67,8 +65,6 @@ TABLE_LIMITS = {
     "records_max": RECORDS_MAX,
     "records_bytes_max": RECORDS_MAX_BYTES,
     "writes_max": RECORD_WRITES_KEPT,
-    "candidates_max": CANDIDATES_MAX,
-    "candidates_bytes_max": CANDIDATES_MAX_BYTES,
 }
 
 
@@ -91,7 +87,7 @@ cdef inline bytes bytes_in(const Buffer *b):
 
 @cython.final
 cdef class LeaseTable:
-    """Stores leases by name. The table is only modified by applying batches, and is not thread-safe.
+    """Stores leases by name. A node's table is only modified by applying batches, and is not thread-safe.
 
     The same batches produce the same replies, events and snapshots on every node, regardless of the seed.
 
@@ -140,7 +136,7 @@ cdef class LeaseTable:
     def freeze(self):
         """Capture the current state as a ``FrozenTable``, which can be serialized later, once, in any thread.
 
-        The time is linear in the number of sessions and candidates, and independent of the leases and records.
+        The time is linear in the number of sessions, and independent of the leases and records.
 
         Raises:
             MemoryError: out of memory. The table is unchanged.
@@ -185,6 +181,23 @@ cdef class LeaseTable:
         loader = self.loader(len(data))
         loader.feed(data)
         self.install(loader)
+
+    def shorten_grace_period(self, uint32_t wait_ms):
+        """End the grace period in ``wait_ms``, and forget longer lease times. Only for use offline, after RESTORE.
+
+        Raises:
+            ValueError: the table has leases or sessions, or ``wait_ms`` exceeds ``longest_ms``.
+        """
+        if self.table.lease_count or self.table.session_count or wait_ms > self.table.longest_ms:
+            raise ValueError(f"the grace period can only be shortened, and only after RESTORE; got {wait_ms} ms")
+        self.table.longest_ms = wait_ms
+        self.table.grants_from = self.table.time_ms + wait_ms
+
+    def replace_cluster_id(self, bytes cluster_id not None):
+        """Hand the state to a new Raft group. Only for use offline. A table without an id still gets it from INIT."""
+        if len(cluster_id) != ID_BYTES:
+            raise ValueError(f"cluster_id must be 16 bytes long, got {len(cluster_id)}")
+        memcpy(self.table.cluster_id, <const char *>cluster_id, ID_BYTES)
 
     @property
     def time_ms(self):
@@ -242,16 +255,6 @@ cdef class LeaseTable:
         return self.table.record_bytes
 
     @property
-    def candidate_count(self):
-        """The number of candidates, including expired ones that have not been removed yet."""
-        return self.table.candidate_count
-
-    @property
-    def candidate_bytes(self):
-        """The total size of the candidates' names, node ids and info values."""
-        return self.table.candidate_bytes
-
-    @property
     def memory_bytes(self):
         """The memory that the table has allocated, in bytes."""
         return memory_of(&self.table)
@@ -304,17 +307,6 @@ cdef class LeaseTable:
         """Return a record as ``(lease name, version, token, value)``, or None. The lease name may be empty."""
         cdef Text text = name_in(&self.table, key)
         return record_of(&self.table, &text)
-
-    def candidates(self, bytes name not None, int64_t now_ms):
-        """Return the live candidates for a name at ``now_ms``, in order of registration.
-
-        Returns:
-            ``(revision, last_token, candidates)``, or ``(0, 0, [])`` if there are none. Each candidate is ``(node_id,
-            info, registered, last_start, last_completion, successes, failures, seen)``. Times are cluster time in
-            milliseconds, or None.
-        """
-        cdef Text text = name_in(&self.table, name)
-        return roster_of(&self.table, &text, later(now_ms, self.table.time_ms))
 
     def rows(self, bytes name not None, int64_t now_ms):
         """Return the leases on a name at ``now_ms``, ordered by slot, in the row format of ``docs/protocol.md``."""

@@ -57,7 +57,7 @@ class LeakCheck:
         gc.collect()
         with contextlib.suppress(AssertionError):
             eventually(lambda: not self.left(), 20.0)
-        assert self.left() == {}
+        assert self.left() == {}, self.left()
 
 
 async def _tasks() -> set[Any]:

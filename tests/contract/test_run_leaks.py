@@ -141,6 +141,8 @@ def cancelled_at_grant(form: Form, coordinator: Any, names: list[str]) -> None:
         calls.append(form.start(granting, name, work))
         started.set()
         assert ended(calls) == [asyncio.CancelledError]
+        # A candidate keeps its coordinator alive, and this proxy would keep the call and its elector.
+        calls.clear()
     assert all(work.calls <= 1 for work in works)
 
 

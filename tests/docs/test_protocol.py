@@ -67,7 +67,6 @@ def test_replies_have_as_many_fields_as_described() -> None:
     client.one([Op.INIT, b"c" * 16, 0])
     session = client.one([Op.SESSION_OPEN, 1_000, b"host"])[1]
     token = client.one(acquire(b"job", 1))[1]
-    claimed = client.one([Op.CANDIDATE_REGISTER, b"claimed", b"host", 1_000, b""])[1]
     holder = [ident(1), b"job", token]
     write: list[object] = [b"w" * 16, b"key"]
     played: dict[Op, list[object]] = {
@@ -83,14 +82,9 @@ def test_replies_have_as_many_fields_as_described() -> None:
         Op.RECORD_PUT: [*write, b"value", b"", 0, None, None],
         Op.RECORD_PUT_INDEXED: [b"i" * 16, b"key", b"value", b"queue", 1, 0, b"", b"", 0, None, None],
         Op.RECORD_DELETE: [b"d" * 16, b"key", b"", 0, None, None],
-        Op.CANDIDATE_ADD: [b"claimed", b"host", 1_000, b""],
-        Op.CANDIDATE_REFRESH: [b"claimed", b"host", 1_000],
-        Op.ELECT: [*acquire(b"claimed", 3, node=b"host")[1:], claimed, 1, 0, 0, b""],
-        Op.CANDIDATE_UNREGISTER: [b"claimed", b"host"],
         Op.RELEASE: [*holder, 1],
         Op.ABANDON: holder[:2],
     }
-    described["ELECT"] = described["ACQUIRE"]
     for code, arguments in played.items():
         reply = client.one([int(code), *arguments])
         assert (code.name, reply[0], len(reply)) == (code.name, Status.OK, described[code.name])

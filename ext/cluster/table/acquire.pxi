@@ -1,4 +1,4 @@
-# The ACQUIRE, ACQUIRE_ALL and ELECT operations. Included by _table.pyx.
+# The ACQUIRE and ACQUIRE_ALL operations. Included by _table.pyx.
 
 
 cdef struct Survey:
@@ -145,8 +145,6 @@ cdef uint32_t grant(Table *t, const Operation *o, const Text *name, uint32_t ses
         add_deadline(t, ref)
     note_lease_time(t, o.lease_ms)
     emit(t, EVENT_GRANTED, l, 0)
-    if t.roster_count:
-        note_start(t, l, name)
     return ref
 
 
@@ -188,8 +186,6 @@ cdef void acquire(Table *t, const Operation *o) noexcept nogil:
     if found.occupants >= found.places:
         reply_held(t, found.first_to_end, found.first_end, -1)
         return
-    if o.code == ELECT and not may_claim(t, o):
-        return
     if found.expired:
         remove_expired(t, &o.name)
     limit = check_lease_limits(t, 1, <uint64_t>o.name.size + o.node_id.size + o.metadata.size)
@@ -200,8 +196,6 @@ cdef void acquire(Table *t, const Operation *o) noexcept nogil:
     if ref == 0:
         t.no_memory = True
         return
-    if o.code == ELECT:
-        note_passed_turns(t, o)
     if session:
         renew(t, session_at(&t.arena, session))
     reply_grant(t, lease_at(&t.arena, ref))

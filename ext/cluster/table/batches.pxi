@@ -49,7 +49,7 @@ cdef void refuse(Table *t, const Header *h) noexcept nogil:
 cdef inline void prefetch_slot(const Table *t, Operation *o) noexcept nogil:
     """Hash an operation's names and prefetch its index slot. With a million leases, this halves the time taken."""
     cdef uint32_t i
-    if o.code == ACQUIRE_ALL or o.code == CANDIDATE_REFRESH_ALL:
+    if o.code == ACQUIRE_ALL:
         for i in range(min(o.names.count, <uint32_t>ACQUIRE_ALL_MAX_NAMES)):
             hash_name(t, &o.names.at[i])
     elif has_name(o.code):

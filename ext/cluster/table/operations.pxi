@@ -58,8 +58,6 @@ cdef void release(Table *t, const Operation *o) noexcept nogil:
     if l.flags & FLAG_DEAD:
         return
     emit(t, EVENT_RELEASED, l, <int>o.outcome)
-    if t.roster_count:
-        count_outcome(t, l, &o.name, o.outcome)
     occupied_until = l.granted + terms_at(&t.arena, l.terms).min_ms
     if o.outcome == OUTCOME_NOT_STARTED or l.flags & FLAG_REVOKED or occupied_until <= t.time_ms:
         remove_lease(t, slot, ref)
@@ -206,7 +204,7 @@ cdef inline void apply_operation(Table *t, const Operation *o) noexcept nogil:
     cdef int operation = o.code
     if bad:
         reply_number(t, INVALID, bad)
-    elif operation == ACQUIRE or operation == ELECT:
+    elif operation == ACQUIRE:
         acquire(t, o)
     elif operation == EXTEND or operation == CHECK:
         extend_or_check(t, o)
@@ -232,14 +230,6 @@ cdef inline void apply_operation(Table *t, const Operation *o) noexcept nogil:
         record_put(t, o)
     elif operation == RECORD_DELETE:
         record_delete(t, o)
-    elif operation == CANDIDATE_REGISTER or operation == CANDIDATE_ADD:
-        candidate_register(t, o)
-    elif operation == CANDIDATE_REFRESH:
-        candidate_refresh(t, o)
-    elif operation == CANDIDATE_REFRESH_ALL:
-        candidate_refresh_all(t, o)
-    elif operation == CANDIDATE_UNREGISTER:
-        candidate_unregister(t, o)
     elif operation == TICK:
         reply(t, OK)
     else:  # EPOCH is only valid as the sole operation of a batch.

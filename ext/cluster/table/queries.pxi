@@ -17,8 +17,8 @@ cdef size_t memory_of(const Table *t) noexcept nogil:
     """Return the bytes allocated for leases, records, indexes, heaps and buffers."""
     return (
         sizeof(Table) + <size_t>t.arena.chunk_count * CHUNK_UNITS * UNIT_BYTES
-        + (index_slots(&t.names) + index_slots(&t.sessions) + index_slots(&t.keys) + index_slots(&t.writes)
-           + index_slots(&t.rosters)) * sizeof(Slot)
+        + (index_slots(&t.names) + index_slots(&t.sessions) + index_slots(&t.keys) + index_slots(&t.writes))
+        * sizeof(Slot)
         + t.record_bytes + t.record_count * content_head()
         + (<size_t>t.deadlines.page_count + t.session_ends.page_count) * sizeof(HeapPage)
         + t.replies.room + t.events.room + (<size_t>t.listing.leaf_count + t.record_listing.leaf_count) * sizeof(Leaf)
@@ -188,30 +188,3 @@ cdef tuple client_page(const Table *t, const uint8_t *key, Text *name):
                 found.append((bytes_of(name), PyBytes_FromStringAndSize(<const char *>l.id, ID_BYTES), l.token))
             ref = l.sibling
     return found, bytes_of(name)
-
-
-cdef tuple roster_of(const Table *t, const Text *name, int64_t now):
-    """See ``LeaseTable.candidates``."""
-    cdef Slot *slot = find_roster(t, name)
-    cdef const Roster *s
-    cdef const Candidate *c
-    cdef uint32_t ref
-    cdef Text node
-    cdef Text info
-    cdef list found = []
-    if slot == NULL or count_candidates(t, roster_at(&t.arena, slot.ref), now) == 0:
-        return 0, 0, found
-    s = roster_at(&t.arena, slot.ref)
-    ref = s.first
-    while ref:
-        c = candidate_at(&t.arena, ref)
-        if c.deadline > now:
-            node = candidate_node(c)
-            info = candidate_info(&t.arena, c)
-            found.append((
-                bytes_of(&node), bytes_of(&info), c.registered, None if c.last_start == NEVER else c.last_start,
-                None if c.last_completion == NEVER else c.last_completion, c.successes, c.failures,
-                None if c.seen == NEVER else c.seen,
-            ))
-        ref = c.next
-    return s.revision, s.last_token, found

@@ -15,14 +15,12 @@ cdef enum Section:
     IN_LEASES
     IN_RECORDS
     IN_WRITES
-    IN_ROSTERS
     AT_END
 
 
 cdef enum:
-    # No valid element is larger than this in any encoding. The largest are a record and a full roster.
+    # No valid element is larger than this in any encoding. The largest is a record.
     ELEMENT_BYTES_MAX = RECORD_VALUE_MAX_BYTES + 1024
-    FULL_ROSTER_BYTES_MAX = CANDIDATES_PER_NAME_MAX * (CANDIDATE_INFO_MAX_BYTES + NODE_ID_MAX_BYTES + 128) + 1024
 
 
 cdef struct SnapshotLoader:
@@ -323,13 +321,8 @@ cdef bint next_section(SnapshotLoader *g) noexcept nogil:
             t.record_bytes <= t.limits.records_bytes_max and begin_section(g, IN_WRITES, t.limits.writes_max)
             and (t.forgotten == 0 or g.remaining == t.limits.writes_max)
         )
-    if g.section == IN_WRITES:
-        return begin_section(g, IN_ROSTERS, t.limits.candidates_max)
     g.section = AT_END
-    return (
-        t.candidate_count <= t.limits.candidates_max and t.candidate_bytes <= t.limits.candidates_bytes_max
-        and read_limited(c, &t.next_event, EVENT_MAX) and t.next_event >= 1 and left(c) + g.to_come == 0
-    )
+    return read_limited(c, &t.next_event, EVENT_MAX) and t.next_event >= 1 and left(c) + g.to_come == 0
 
 
 cdef bint load_element(SnapshotLoader *g) noexcept nogil:
@@ -340,7 +333,7 @@ cdef bint load_element(SnapshotLoader *g) noexcept nogil:
         return load_lease(g)
     if g.section == IN_RECORDS:
         return load_record(g)
-    return load_write(g) if g.section == IN_WRITES else load_roster(g)
+    return load_write(g)
 
 
 cdef bint load_available(SnapshotLoader *g) noexcept nogil:
@@ -348,10 +341,8 @@ cdef bint load_available(SnapshotLoader *g) noexcept nogil:
 
     Returns False if the data is invalid, or if out of memory (see ``no_memory``).
     """
-    cdef size_t needed
     while g.section != AT_END:
-        needed = FULL_ROSTER_BYTES_MAX if g.section == IN_ROSTERS else ELEMENT_BYTES_MAX
-        if g.to_come and left(&g.cursor) < needed:
+        if g.to_come and left(&g.cursor) < ELEMENT_BYTES_MAX:
             break
         if not (load_element(g) if g.remaining else next_section(g)):
             return False
@@ -360,7 +351,6 @@ cdef bint load_available(SnapshotLoader *g) noexcept nogil:
 
 cdef enum:
     RUNS_MAX = 32  # enough for 1 << 32 leases, which exceeds the number of references
-    PLACES_MAX = 2048  # twice CANDIDATES_PER_NAME_MAX, a power of two
 
 
 ctypedef int (*Compare)(const Lease *a, const Lease *b) noexcept nogil
@@ -435,138 +425,6 @@ cdef bint has_duplicate_ids(const Table *t, uint32_t first) noexcept nogil:
             living = l
         ref = l.sibling
     return False
-
-
-cdef bint read_optional_time(Cursor *c, int64_t *at, int64_t earliest, int64_t latest) noexcept nogil:
-    """Read a time between ``earliest`` and ``latest``, or nil, which is stored as NEVER."""
-    cdef uint64_t value
-    if read_nil(c):
-        at[0] = NEVER
-        return True
-    if not read_uint(c, &value) or value < <uint64_t>earliest or value > <uint64_t>latest:
-        return False
-    at[0] = <int64_t>value
-    return True
-
-
-cdef bint load_candidate(SnapshotLoader *g, uint32_t roster, uint32_t *last) noexcept nogil:
-    """Load a candidate. ``last`` holds the previous candidate or 0, and is updated to the new one."""
-    cdef Table *t = g.table
-    cdef Cursor *c = &g.cursor
-    cdef Candidate read
-    cdef Candidate *found
-    cdef Text node_id
-    cdef Text info
-    cdef uint64_t deadline
-    cdef uint64_t registered
-    cdef uint64_t before = candidate_at(&t.arena, last[0]).number if last[0] else 0
-    cdef uint32_t elements
-    cdef uint32_t ref
-    if not (
-        read_list(c, &elements) and elements == CANDIDATE_ELEMENTS and read_text(c, &node_id)
-        and read_uint(c, &read.number)
-    ):
-        return False
-    if not (
-        read_limited(c, &deadline, <uint64_t>t.time_ms + LEASE_MAX_MS)
-        and read_limited(c, &registered, <uint64_t>t.time_ms)
-    ):
-        return False
-    read.registered = <int64_t>registered
-    if not read_optional_time(c, &read.last_start, read.registered, t.time_ms):
-        return False
-    if not read_optional_time(c, &read.last_completion, read.registered, t.time_ms):
-        return False
-    if not (
-        read_limited(c, &read.successes, TOKEN_MAX) and read_limited(c, &read.failures, TOKEN_MAX)
-        and read_text(c, &info) and read_optional_time(c, &read.seen, read.registered, t.time_ms)
-    ):
-        return False
-    if (
-        read.number <= before or read.number > roster_at(&t.arena, roster).revision
-        or deadline < registered + LEASE_MIN_MS
-    ):
-        return False
-    if node_id.size < 1 or node_id.size > NODE_ID_MAX_BYTES or info.size > CANDIDATE_INFO_MAX_BYTES:
-        return False
-    ref = add_candidate(t, roster, last[0], &node_id, &info, <int64_t>deadline)
-    if ref == 0:
-        g.no_memory = True
-        return False
-    found = candidate_at(&t.arena, ref)
-    found.number = read.number
-    found.registered = read.registered
-    found.seen = read.seen
-    found.last_start = read.last_start
-    found.last_completion = read.last_completion
-    found.successes = read.successes
-    found.failures = read.failures
-    last[0] = ref
-    return True
-
-
-cdef bint has_duplicate_nodes(const Table *t, const Roster *s) noexcept nogil:
-    """Return whether a node id occurs twice in a roster, in linear time."""
-    cdef uint32_t places[PLACES_MAX]  # hash table of candidates by node id; 0 is an empty slot
-    cdef uint32_t mask = 1
-    cdef uint32_t ref = s.first
-    cdef uint32_t place
-    cdef Text node
-    cdef Text other
-    while mask < 2 * s.count:
-        mask *= 2
-    memset(places, 0, mask * sizeof(uint32_t))
-    mask -= 1
-    while ref:
-        node = candidate_node(candidate_at(&t.arena, ref))
-        place = hash_text(t.seed, node.at, node.size) & mask
-        while places[place]:
-            other = candidate_node(candidate_at(&t.arena, places[place]))
-            if same_text(&node, &other):
-                return True
-            place = (place + 1) & mask
-        places[place] = ref
-        ref = candidate_at(&t.arena, ref).next
-    return False
-
-
-cdef bint load_roster(SnapshotLoader *g) noexcept nogil:
-    cdef Table *t = g.table
-    cdef Cursor *c = &g.cursor
-    cdef uint32_t elements
-    cdef uint32_t count
-    cdef uint32_t roster
-    cdef uint32_t i
-    cdef Text name
-    cdef uint64_t revision
-    cdef uint64_t last_token
-    cdef uint32_t last = 0
-    cdef int64_t open_since
-    if not (read_list(c, &elements) and elements == ROSTER_ELEMENTS and read_text(c, &name) and is_name(&name)):
-        return False
-    if not (
-        read_uint(c, &revision) and read_limited(c, &last_token, revision)
-        and read_optional_time(c, &open_since, 0, t.time_ms)
-    ):
-        return False
-    if revision <= g.last_version or revision >= t.next_token:
-        return False
-    if not read_list(c, &count) or count < 1 or count > CANDIDATES_PER_NAME_MAX:
-        return False
-    hash_name(t, &name)
-    if find_roster(t, &name) != NULL:
-        return False
-    roster = add_roster(t, &name)
-    if roster == 0:
-        g.no_memory = True
-        return False
-    roster_at(&t.arena, roster).revision = g.last_version = revision
-    roster_at(&t.arena, roster).last_token = last_token
-    roster_at(&t.arena, roster).open_since = open_since
-    for i in range(count):
-        if not load_candidate(g, roster, &last):
-            return False
-    return not has_duplicate_nodes(t, roster_at(&t.arena, roster))
 
 
 @cython.final

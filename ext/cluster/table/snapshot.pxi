@@ -9,10 +9,6 @@
 #      forgotten,
 #      [[key, name, version, token, value] or [key, name, version, token, value, queue, time, level], …] by version,
 #      [[write_id, version, token], …] by version,
-#      [[name, revision, last_token, open_since or nil,
-#        [[node_id, number, deadline, registered, last_start or nil, last_completion or nil, successes, failures,
-#          info], …] by number],
-#       …] by revision,
 #      next_event]
 #
 # ``cluster_id`` is empty before INIT. Ended sessions are omitted, and their leases are written without a session and
@@ -21,7 +17,7 @@
 
 
 cdef enum:
-    SNAPSHOT_ELEMENTS = 15
+    SNAPSHOT_ELEMENTS = 14
     SESSION_ELEMENTS = 5
     LEASE_ELEMENTS = 13
     RECORD_ELEMENTS = 5
@@ -32,10 +28,6 @@ cdef enum:
     LEASE_BYTES_MAX = 1 + 18 + 8 * 9 + 1 + 3 * 3  # excluding the name, node id and metadata
     RECORD_BYTES_MAX = 1 + 2 * (2 + 255) + 2 * 9 + 5 + RECORD_VALUE_MAX_BYTES + 2 + QUEUE_MAX_BYTES + 2 * 9
     WRITE_BYTES_MAX = 1 + 18 + 2 * 9
-    ROSTER_ELEMENTS = 5
-    CANDIDATE_ELEMENTS = 10
-    ROSTER_BYTES_MAX = 1 + 2 + 3 * 9 + 5  # excluding the name
-    CANDIDATE_BYTES_MAX = 1 + 2 + 8 * 9 + 3  # excluding the node id and info
     MAGIC_BYTES = 12
     DIGIT_BITS = 11
     DIGITS = 5  # 5 digits of 11 bits cover a 53-bit token
@@ -96,7 +88,7 @@ cdef Numbered *sort_by_number(Numbered *given, size_t count) noexcept nogil:
 
 
 cdef Numbered *sorted_blocks(const Arena *arena, const Index *index, uint32_t count) noexcept nogil:
-    """Return all ``count`` sessions or rosters in an index, sorted by their first field."""
+    """Return all ``count`` blocks in an index, sorted by their first field."""
     cdef Numbered *all = <Numbered *>malloc((<size_t>count + 1) * sizeof(Numbered))
     cdef size_t i
     cdef uint32_t ref
@@ -204,45 +196,6 @@ cdef void write_writes(const Table *t, Buffer *b) noexcept nogil:
         ref = w.newer
 
 
-cdef inline void put_optional_time(Buffer *b, int64_t at) noexcept nogil:
-    """Append a time, or nil for NEVER."""
-    if at == NEVER:
-        put_byte(b, 0xc0)
-    else:
-        put_uint(b, <uint64_t>at)
-
-
-cdef void write_candidate(const Table *t, Buffer *b, const Candidate *c) noexcept nogil:
-    cdef Text node = candidate_node(c)
-    cdef Text info = candidate_info(&t.arena, c)
-    put_list(b, CANDIDATE_ELEMENTS)
-    put_text(b, node.at, node.size)
-    put_uint(b, c.number)
-    put_uint(b, <uint64_t>c.deadline)
-    put_uint(b, <uint64_t>c.registered)
-    put_optional_time(b, c.last_start)
-    put_optional_time(b, c.last_completion)
-    put_uint(b, c.successes)
-    put_uint(b, c.failures)
-    put_text(b, info.at, info.size)
-    put_optional_time(b, c.seen)
-
-
-cdef void write_roster(const Table *t, Buffer *b, uint32_t ref) noexcept nogil:
-    cdef const Roster *s = roster_at(&t.arena, ref)
-    cdef Text name = roster_name(s)
-    put_list(b, ROSTER_ELEMENTS)
-    put_text(b, name.at, name.size)
-    put_uint(b, s.revision)
-    put_uint(b, s.last_token)
-    put_optional_time(b, s.open_since)
-    put_list(b, s.count)
-    ref = s.first
-    while ref:
-        write_candidate(t, b, candidate_at(&t.arena, ref))
-        ref = candidate_at(&t.arena, ref).next
-
-
 cdef struct SnapshotWriter:
     # A snapshot in progress. Everything except the leases and records is serialized when it starts. Leases follow
     # incrementally, and a lease that is about to change is serialized first (copy-on-write). Records are collected in
@@ -285,18 +238,15 @@ cdef enum:
 cdef uint64_t ALL_HASHES = <uint64_t>1 << 32
 
 
-cdef bint write_blocks(
-    const Table *t, Buffer *b, const Index *index, uint32_t count,
-    void (*write)(const Table *t, Buffer *b, uint32_t ref) noexcept nogil
-) noexcept nogil:
-    """Serialize all sessions or rosters as a sorted array. Returns False if out of memory."""
-    cdef Numbered *all = sorted_blocks(&t.arena, index, count)
+cdef bint write_sessions(const Table *t, Buffer *b) noexcept nogil:
+    """Serialize all sessions as a sorted array. Returns False if out of memory."""
+    cdef Numbered *all = sorted_blocks(&t.arena, &t.sessions, t.session_count)
     cdef uint32_t i
     if all == NULL:
         return False
-    put_list(b, count)
-    for i in range(count):
-        write(t, b, all[i].ref)
+    put_list(b, t.session_count)
+    for i in range(t.session_count):
+        write_session(t, b, all[i].ref)
     free(all)
     return True
 
@@ -309,21 +259,15 @@ cdef bint write_small_parts(const Table *t, SnapshotWriter *s) noexcept nogil:
         return False
     if not make_room(&s.between, SNAPSHOT_HEAD_BYTES_MAX) or not make_room(&s.record, RECORD_BYTES_MAX):
         return False
-    if not make_room(
-        &s.after, SNAPSHOT_HEAD_BYTES_MAX
-        + <size_t>t.write_count * WRITE_BYTES_MAX + <size_t>t.roster_count * ROSTER_BYTES_MAX
-        + <size_t>t.candidate_count * CANDIDATE_BYTES_MAX + t.candidate_bytes
-    ):
+    if not make_room(&s.after, SNAPSHOT_HEAD_BYTES_MAX + <size_t>t.write_count * WRITE_BYTES_MAX):
         return False
     write_head(t, &s.before)
-    if not write_blocks(t, &s.before, &t.sessions, t.session_count, write_session):
+    if not write_sessions(t, &s.before):
         return False
     put_list(&s.before, t.lease_count)
     put_uint(&s.between, t.forgotten)
     put_list(&s.between, t.record_count)
     write_writes(t, &s.after)
-    if not write_blocks(t, &s.after, &t.rosters, t.roster_count, write_roster):
-        return False
     put_uint(&s.after, t.next_event)
     return True
 

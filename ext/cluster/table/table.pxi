@@ -13,8 +13,6 @@ cdef struct Limits:
     uint32_t records_max
     uint64_t records_bytes_max
     uint32_t writes_max
-    uint32_t candidates_max
-    uint64_t candidates_bytes_max
 
 
 cdef struct SnapshotWriter
@@ -53,10 +51,6 @@ cdef struct Table:
     uint32_t oldest_write
     uint32_t newest_write
     uint64_t forgotten  # version of the newest write that was dropped from the deduplication history
-    uint32_t roster_count
-    uint32_t candidate_count
-    uint64_t candidate_bytes  # total size of the names, node ids and info values
-    int64_t candidates_end    # no candidate expires before this time
     uint64_t seed
     Limits limits
     Arena arena
@@ -65,7 +59,6 @@ cdef struct Table:
     Index sessions          # id of a live session -> the session
     Index keys              # key -> its record
     Index writes  # id of a write in the deduplication history -> the write
-    Index rosters           # name -> its roster of candidates
     Heap deadlines
     Heap session_ends
     Listing listing
@@ -81,7 +74,6 @@ cdef void init_table(Table *t, uint64_t seed, const Limits *limits) noexcept nog
     t.level = FIRST_FORMAT_LEVEL
     t.next_token = 1
     t.next_event = 1
-    t.candidates_end = INT64_MAX
     t.seed = seed
     t.limits = limits[0]
 
@@ -93,7 +85,6 @@ cdef void drop_table(Table *t) noexcept nogil:
     drop_listing(&t.record_listing)
     drop_index(&t.keys)
     drop_index(&t.writes)
-    drop_index(&t.rosters)
     drop_index(&t.names)
     drop_index(&t.sessions)
     drop_heap(&t.deadlines)

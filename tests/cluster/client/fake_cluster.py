@@ -17,7 +17,6 @@ from tenure.cluster.client.link.connector import Connector
 from tenure.cluster.platform.ports import Connection, Env, Hello, Welcome
 from tenure.cluster.protocol.codec import frame, pack, unpack, unpack_stream
 from tenure.cluster.protocol.codes import Op, Push, Status
-from tenure.cluster.server.handlers import election_state
 from tenure.runtime.env import Timer
 
 _HEADER = struct.Struct("<BBHIQq")
@@ -355,8 +354,6 @@ class FakeCluster:
         elif code == Op.RECORD_GET:
             found = self.table.record(op[1])
             answer = [0, self.table.next_token - 1] + ([] if found is None else [*found[1:], found[0]])
-        elif code == Op.CANDIDATES:
-            answer = [0, *election_state(self.table, op[1], self.stamp())]
         elif code == Op.LEASES:
             rows, following = self.table.scan(op[1], op[2], op[3], op[4], self.stamp())
             answer = [0, self.stamp(), rows, following is not None, []]

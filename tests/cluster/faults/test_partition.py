@@ -33,7 +33,6 @@ READ_REQUESTS = (
     acquire("remembered", b"q"),
     wait_for(10, acquire("remembered", b"r")),
     [int(Op.RECORD_GET), b"remembered"],
-    [int(Op.CANDIDATES), b"remembered"],
     [int(Op.STATE), b"remembered", True],
 )
 

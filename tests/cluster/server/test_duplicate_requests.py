@@ -140,20 +140,13 @@ def _all(acq_id: bytes) -> list[Any]:
     return [int(Op.ACQUIRE_ALL), acq_id, [NAME, SECOND], 60_000, 1, 0, 0, b"test:1", b""]
 
 
-@pytest.mark.parametrize("elects", [True, False])
 @pytest.mark.shows("C5")
-def test_duplicate_elect_or_acquire_all_waits_for_queued_original(
-    monkeypatch: pytest.MonkeyPatch, elects: bool
-) -> None:
-    """ACQUIRE_ALL and ELECT bypass the fast path, so they stay in the next batch even if their connection closes."""
+def test_duplicate_acquire_all_waits_for_queued_original(monkeypatch: pytest.MonkeyPatch) -> None:
+    """ACQUIRE_ALL bypasses the fast path, so it stays in the next batch even if its connection closes."""
 
     async def scenario(node: LocalNode) -> None:
         first = await Client(node, b"A" * 16).open()
         operation = _all(MINE)
-        if elects:
-            registered = first.ask([int(Op.CANDIDATE_REGISTER), NAME, b"test:1", 60_000, b""])
-            revision = (await first.answer(registered))[1]
-            operation = [int(Op.ELECT), MINE, NAME, 60_000, 1, 0, 0, b"test:1", b"", revision, 1, 0, 1000, b""]
         commit = hold_back(node, monkeypatch)
         busy = await Client(node, b"H" * 16).open()
         busy.ask(acquisition(BUSY, b"another"))

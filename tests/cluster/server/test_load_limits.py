@@ -309,7 +309,7 @@ def test_sessions_per_connection_are_bounded(monkeypatch: pytest.MonkeyPatch) ->
 
 
 @pytest.mark.shows("G5")
-def test_deferred_candidate_reads_are_answered_in_slices(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_deferred_reads_are_answered_in_slices(monkeypatch: pytest.MonkeyPatch) -> None:
     # Handle one request per event loop iteration, even on a fast machine.
     monkeypatch.setattr("tenure.cluster.server.batcher.SLICE_S", 0.0)
 
@@ -318,7 +318,7 @@ def test_deferred_candidate_reads_are_answered_in_slices(monkeypatch: pytest.Mon
         await turns()
         monkeypatch.setattr(node.log, "has_fresh_majority", lambda: False)
         commit = hold_back(node, monkeypatch)
-        numbers = greedy.send(*[[int(Op.CANDIDATES), b"job"]] * 50)
+        numbers = greedy.send(*[[int(Op.RECORD_GET), b"job"]] * 50)
         await until(lambda: node.server.batcher.queue.queued + len(node.server.batcher._tickets) >= 50)
         await turns()
         reply_counts = [0]

@@ -34,7 +34,6 @@ QUERIES: list[list[Any]] = [
     [Op.TAKE, [[b"list", [[b"q", 0]], 0, 1, True]]],
     [Op.INDEXED, b"", b"", 0, b"", 10],
     [Op.QUEUES, b"", b""],
-    [Op.CANDIDATES, NAME],
     [Op.WATCH, OTHER, b"", 0, True],
     [Op.EVENTS, b"", 0, True],
     [Op.WAIT, 0, [int(Op.ACQUIRE), OTHER, NAME, 1_000, 1, 0, 0, b"", b""]],
@@ -86,7 +85,6 @@ def uses_of(session: int, acq_id: bytes) -> dict[str, list[Any]]:
         "acquire": [int(Op.ACQUIRE), acq_id, b"a", *grant],
         "acquire all": [int(Op.ACQUIRE_ALL), acq_id, [b"b", b"c"], *grant],
         "wait": [int(Op.WAIT), 1_000, [int(Op.ACQUIRE), acq_id, b"d", *grant]],
-        "elect": [int(Op.ELECT), acq_id, b"e", *grant, 0, 0, 0, 0, b""],
     }
 
 
@@ -105,7 +103,7 @@ def test_only_owner_can_renew_session(use: str) -> None:
         ]
         reconnected = await Client(node, HOLDER).open()
         answer = await reconnected.answer(reconnected.ask(uses_of(session, HOLDER)[use]))
-        assert answer[0] == (Status.NOT_HELD if use == "elect" else Status.OK)
+        assert answer[0] == Status.OK
 
     run_on_node(scenario)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 import struct
 from collections.abc import Iterable
+from enum import IntEnum
 from typing import Any
 
 import msgpack
@@ -94,3 +95,22 @@ def batch(
     """Encode a batch of operations, each of which is a list or encoded bytes. The epoch wraps around at 64 bits."""
     packed = [operation if isinstance(operation, bytes) else pack(operation) for operation in operations]
     return HEADER.pack(level, 0, 0, len(packed) if count is None else count, epoch % 2**64, stamp_ms) + b"".join(packed)
+
+
+class At(IntEnum):
+    """The position of each field in a decoded snapshot."""
+
+    MAGIC = 0
+    LEVEL = 1
+    EPOCH = 2
+    TIME = 3
+    NEXT_TOKEN = 4
+    CLUSTER_ID = 5
+    GRANTS_FROM = 6
+    LONGEST = 7
+    SESSIONS = 8
+    LEASES = 9
+    FORGOTTEN = 10
+    RECORDS = 11
+    WRITES = 12
+    NEXT_EVENT = 13

@@ -8,11 +8,10 @@ from typing import Any, NamedTuple
 
 from tenure.cluster.protocol.codes import Op
 from tests.ext.table.encoding import HEADER, Unreadable, decode, decode_all
-from tests.ext.table.invariants_candidates import CandidateChecker, check_rosters
 from tests.ext.table.invariants_records import RecordChecker
 
 GRANTED, RELEASED, EXPIRED, MARKED, FREED, VACATED, ABANDONED, EXTENDED = range(1, 9)
-ACQUIRE, ACQUIRE_ALL, SESSION_OPEN, ELECT = 1, 2, 12, 19
+ACQUIRE, ACQUIRE_ALL, SESSION_OPEN = 1, 2, 12
 
 
 class Row(NamedTuple):
@@ -71,7 +70,6 @@ class State:
             self.forgotten,
             records,
             writes,
-            rosters,
             self.next_event,
         ) = state
         self.records = {row[0]: (row[1], row[2], row[3], row[4]) for row in records}
@@ -85,7 +83,6 @@ class State:
         assert list(self.sessions) == sorted(self.sessions), "I6: sessions out of order"
         assert list(self.leases) == sorted(self.leases), "I6: leases out of order"
         assert len(self.leases) == len(leases), "I2: duplicate token"
-        self.rosters = rosters
 
     def ends(self, lease: Row) -> int:
         return max(lease.deadline, self.sessions[lease.session]) if lease.session else lease.deadline
@@ -107,7 +104,6 @@ def check_state(state: State) -> None:
         assert 0 < lease.token < state.next_token, "I2: a lease has a token that was never issued"
         assert lease.token not in state.sessions, "I2: a lease and a session share a token"
         assert not lease.session or state.sessions[lease.session] > state.now, "a lease belongs to an expired session"
-    check_rosters(state)
     for name, version, token, _ in state.records.values():
         assert 0 < version < state.next_token, "I2: a record has a version that was never issued"
         assert (token > 0) == (name != b""), "I10: a record has only one of a lease name and a token"
@@ -125,7 +121,7 @@ def check_state(state: State) -> None:
 
 def numbers_in(operation: int, answer: list[Any]) -> set[int]:
     """Return the tokens or the session id that a successful reply contains."""
-    if operation in (ACQUIRE, SESSION_OPEN, ELECT):
+    if operation in (ACQUIRE, SESSION_OPEN):
         return {answer[1]}
     return {grant[0] for grant in answer[1]} if operation == ACQUIRE_ALL else set()
 
@@ -156,7 +152,6 @@ class InvariantChecker:
         self.before = State(snapshot, read)
         self.sweep_max = sweep_max
         self.record_checker = RecordChecker()
-        self.candidate_checker = CandidateChecker()
         self.newest = self.before.next_token - 1  # The highest token or session id issued so far.
         self.ended: set[int] = set()
         # The token in each slot according to the events. A released lease may still occupy its slot.
@@ -178,7 +173,6 @@ class InvariantChecker:
         self._check_events_complete(after)
         self._check_surviving_leases(after, happened)
         self.record_checker.observe(self.before, after, asked)
-        self.candidate_checker.observe(self.before, after, asked)
         if all(answer[0] != 0 for answer in answers):
             self._check_nothing_changed(after)
         self.before = after

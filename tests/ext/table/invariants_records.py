@@ -7,7 +7,7 @@ from typing import Any
 
 OK, FENCED, VERSION_DIFFERS = 0, 9, 10
 ACQUIRE, ACQUIRE_ALL, RELEASE, ABANDON, REVOKE = 1, 2, 5, 6, 7
-SESSION_OPEN, PUT, DELETE, ELECT, PUT_INDEXED, RESTORE = 12, 14, 15, 19, 23, 31
+SESSION_OPEN, PUT, DELETE, PUT_INDEXED, RESTORE = 12, 14, 15, 23, 31
 
 
 @dataclass(frozen=True)
@@ -63,7 +63,7 @@ class RecordChecker:
             return
         if code in (PUT, PUT_INDEXED, DELETE):
             self._follow_write(write_of(operation), answer)
-        elif answer[0] == OK and code in (ACQUIRE, ELECT):
+        elif answer[0] == OK and code == ACQUIRE:
             self._granted(answer[1:], operation[2], operation[1])
         elif answer[0] == OK and code == ACQUIRE_ALL:
             for name, grant in zip(operation[2], answer[1], strict=True):

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Any
 
 from tenure.cluster.protocol import limits
 from tenure.core.limits import MAX_LEADERS_MAX, TOKEN_MAX
-from tests.ext.table.encoding import HEADER, Unreadable, decode, pack
+from tests.ext.table.encoding import HEADER, At, Unreadable, decode, pack
 from tests.ext.table.model_arguments import bad_argument, has_shape
-from tests.ext.table.model_candidates import CandidateRules, Claim
 from tests.ext.table.model_parts import Lease as Lease
 from tests.ext.table.model_parts import Session
 from tests.ext.table.model_parts import Terms as Terms
@@ -20,7 +18,7 @@ GRANTED, RELEASED, EXPIRED, MARKED, FREED, VACATED, ABANDONED, EXTENDED = range(
 LEVEL_KNOWN = 1
 
 
-class Model(RecordRules, CandidateRules):
+class Model(RecordRules):
     """A Python implementation of the ``apply``, ``snapshot`` and ``restore`` methods of ``LeaseTable``."""
 
     def __init__(
@@ -30,12 +28,9 @@ class Model(RecordRules, CandidateRules):
         text_max: int = limits.LEASES_TEXT_MAX_BYTES,
         sessions_max: int = limits.SESSIONS_MAX,
         sweep_max: int = limits.SWEEP_MAX_PER_BATCH,
-        candidates_max: int = limits.CANDIDATES_MAX,
-        candidates_bytes_max: int = limits.CANDIDATES_MAX_BYTES,
         **record_limits: int,
     ) -> None:
         RecordRules.__init__(self, **record_limits)
-        CandidateRules.__init__(self, candidates_max=candidates_max, candidates_bytes_max=candidates_bytes_max)
         self.leases_max, self.text_max = leases_max, text_max
         self.sessions_max, self.sweep_max = sessions_max, sweep_max
         self.level, self.epoch, self.now, self.next_token = 1, 0, 0, 1
@@ -97,8 +92,6 @@ class Model(RecordRules, CandidateRules):
             9: self.format_level, 10: lambda: [OK], 11: self.init, 12: self.session_open, 13: self.check,
             31: self.end_for_restore,
             14: self.record_put, 15: self.record_delete, 23: self.record_put_indexed,
-            16: self.candidate_register, 17: self.candidate_refresh, 18: self.candidate_unregister, 19: self.elect,
-            20: self.candidate_refresh_all, 22: self.candidate_add,
         }  # fmt: skip
         answer: list[Any] = handlers[code](*arguments)
         return answer
@@ -182,12 +175,6 @@ class Model(RecordRules, CandidateRules):
             return [OK, *answer[1][0]]
         return answer[:-1] if answer[0] == HELD else answer
 
-    def elect(self, acq_id: bytes, name: bytes, *terms: Any) -> list[Any]:
-        answer = self.obtain([name], replace(Terms(acq_id, *terms[:6]), claim=Claim(*terms[6:])))
-        if answer[0] == OK:
-            return [OK, *answer[1][0]]
-        return answer[:-1] if answer[0] == HELD else answer
-
     def acquire_all(self, acq_id: bytes, names: list[bytes], *terms: Any) -> list[Any]:
         return self.obtain(names, Terms(acq_id, *terms))
 
@@ -199,8 +186,6 @@ class Model(RecordRules, CandidateRules):
             return refusal
         for name in missing:
             self.grant(name, terms)
-            if terms.claim:
-                self.note_passed_turns(name, terms.claim)
         if missing and terms.session:
             self.renew(self.sessions[terms.session])
         held = [self.live(name, terms.acq_id) for name in names]
@@ -214,8 +199,6 @@ class Model(RecordRules, CandidateRules):
         for name in missing:
             if not self.has_free_slot(name, terms.max_leaders):
                 return [*self.held(name), names.index(name)]
-        if terms.claim and (refused := self.claim_refusal(names[0], terms.node_id, terms.claim)):
-            return refused
         for name in missing:
             self.remove_expired(name)
         if self.next_token + len(missing) - 1 > TOKEN_MAX:
@@ -252,7 +235,6 @@ class Model(RecordRules, CandidateRules):
         self.leases.append(lease)
         self.longest_ms = max(self.longest_ms, terms.lease_ms)
         self.emit(GRANTED, lease, lease.metadata)
-        self.note_start(name, lease.node_id, lease.token)
 
     # Extending and releasing
 
@@ -288,7 +270,6 @@ class Model(RecordRules, CandidateRules):
         else:
             lease.dead, lease.session, lease.deadline = True, 0, occupied_until
             self.emit(RELEASED, lease, outcome)
-        self.count_outcome(name, lease.node_id, token, outcome)
         return [OK]
 
     def abandon(self, acq_id: bytes, name: bytes) -> list[Any]:
@@ -379,7 +360,7 @@ class Model(RecordRules, CandidateRules):
         ]  # fmt: skip
         numbers = [self.level, self.epoch, self.now, self.next_token]
         head = [b"tenure table", *numbers, self.cluster_id, self.grants_from, self.longest_ms]
-        return pack([*head, sessions, leases, *self.records_state(), self.candidates_state(), self.next_event])
+        return pack([*head, sessions, leases, *self.records_state(), self.next_event])
 
     def restore(self, data: bytes) -> None:
         """Load a snapshot without validating it."""
@@ -387,12 +368,11 @@ class Model(RecordRules, CandidateRules):
         (self.level, self.epoch, self.now, self.next_token, self.cluster_id, self.grants_from, self.longest_ms) = state[
             1:8
         ]
-        self.sessions = {row[0]: Session(row[0], row[1], row[2], row[4], row[3]) for row in state[8]}
+        self.sessions = {row[0]: Session(row[0], row[1], row[2], row[4], row[3]) for row in state[At.SESSIONS]}
         self.leases = []
-        for row in state[9]:
+        for row in state[At.LEASES]:
             lease = Lease(*row[:10], *row[11:])
             lease.revoked, lease.dead = bool(row[10] & 1), bool(row[10] & 2)
             self.leases.append(lease)
-        self.restore_records(*state[10:13])
-        self.restore_candidates(state[13])
-        self.next_event = state[14]
+        self.restore_records(*state[At.FORGOTTEN : At.NEXT_EVENT])
+        self.next_event = state[At.NEXT_EVENT]

@@ -26,7 +26,6 @@ SHAPES = {
     1: "bbuuuubb", 2: "bluuuubb", 3: "bbuu", 4: "u", 5: "bbuu", 6: "bb", 7: "bst", 8: "", 9: "u",
     10: "", 11: "bu", 12: "ub", 13: "bbu", 31: "u",
     14: "bbbbuss", 15: "bbbuss", 23: "bbbbuubbuss",
-    16: "bbub", 17: "bbu", 18: "bb", 19: "bbuuuubbuuuub", 20: "lbu", 22: "bbub",
 }  # fmt: skip
 
 
@@ -81,10 +80,6 @@ def ranges(code: int, arguments: list[Any]) -> list[Any]:
     def token_of_the_name(token: int) -> bool:
         return bool(token) == bool(arguments[-4])
 
-    def some_node_id(value: bytes) -> bool:
-        return 1 <= len(value) <= NODE_ID_MAX_BYTES
-
-    claim = [lambda place: place < limits.CANDIDATES_PER_NAME_MAX, lambda claim_ms: claim_ms <= LEASE_MAX_MS]
     position = [
         QUEUE.fullmatch, lambda time: time <= NUMBER_MAX, lambda level: level <= NUMBER_MAX,
         lambda wakes: not wakes or QUEUE.fullmatch(wakes),
@@ -111,19 +106,5 @@ def ranges(code: int, arguments: list[Any]) -> list[Any]:
         14: [acq_id, name, value, *writer],
         23: [acq_id, name, value, *position, *writer],
         15: [acq_id, name, *writer],
-        16: [name, some_node_id, lease_ms, lambda value: len(value) <= limits.CANDIDATE_INFO_MAX_BYTES],
-        22: [name, some_node_id, lease_ms, lambda value: len(value) <= limits.CANDIDATE_INFO_MAX_BYTES],
-        17: [name, some_node_id, lease_ms],
-        18: [name, some_node_id],
-        19: [
-            acq_id,
-            name,
-            *terms,
-            anything,
-            anything,
-            *claim,
-            lambda bitmap: 8 * len(bitmap) <= limits.CANDIDATES_PER_NAME_MAX,
-        ],
-        20: [names, some_node_id, lease_ms],
     }
     return table[code]

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from tests.ext.table.model_candidates import Claim
-
 
 @dataclass(eq=False)
 class Lease:
@@ -36,7 +34,7 @@ class Session:
 
 @dataclass(frozen=True)
 class Terms:
-    """The parameters of an ACQUIRE, ACQUIRE_ALL or ELECT operation."""
+    """The parameters of an ACQUIRE or ACQUIRE_ALL operation."""
 
     acq_id: bytes
     lease_ms: int
@@ -45,4 +43,3 @@ class Terms:
     session: int
     node_id: bytes
     metadata: bytes
-    claim: Claim | None = None  # Set only for ELECT.

@@ -46,18 +46,6 @@ def leases_of_client(model: Model, client_id: bytes) -> list[tuple[bytes, bytes,
     ]
 
 
-def candidates(model: Model, name: bytes, now_ms: int) -> tuple[int, int, list[tuple[Any, ...]]]:
-    roster, now = model.rosters.get(name), max(now_ms, model.now)
-    find_candidate = [c for c in roster.candidates if c.deadline > now] if roster else []
-    if roster is None or not find_candidate:
-        return 0, 0, []
-    rows = [
-        (c.node_id, c.info, c.registered, c.last_start, c.last_completion, c.successes, c.failures, c.seen)
-        for c in find_candidate
-    ]
-    return roster.revision, roster.last_token, rows
-
-
 def next_free(model: Model, name: bytes, max_leaders: int, now_ms: int) -> int:
     now = max(now_ms, model.now)
     if now < model.grants_from:

@@ -14,7 +14,6 @@ from tests.ext.table.invariants import InvariantChecker
 
 DELAYS_MS = [0] * 10 + [1, 1, 5, 10, 20, 20, 50, 50, 99, 100, 101, 300, 1_000, 30_000]
 LEASES_MS = [100, 100, 150, 300, 1_000, 5_000]
-TTLS_MS = [100, 300, 1_000, 5_000, 60_000, 60_000]
 LEADERS = [1, 1, 1, 2, 3, 1024]
 MALFORMED_OPERATIONS = [
     b"\xc1",
@@ -45,7 +44,6 @@ class BatchGenerator:
     ids: int = 4
     ops_max: int = 5
     records: int = 20  # The percentage of operations that write records.
-    candidates: int = 15  # The percentage of the other operations that involve candidates.
     stamp: int = 0
     epoch: int = 0
     tokens: list[tuple[bytes, bytes, int]] = field(default_factory=list)  # (id, name, token), newest last.
@@ -53,7 +51,6 @@ class BatchGenerator:
     asked: list[Any] = field(default_factory=list)
     versions: list[int] = field(default_factory=list)  # Recent record versions, newest last.
     writes: list[list[Any]] = field(default_factory=list)  # Recent writes, kept so that they can be retried.
-    revisions: dict[bytes, int] = field(default_factory=dict)  # The last known roster revision of each name.
 
     def next_batch(self) -> bytes:
         rng = self.rng
@@ -82,8 +79,6 @@ class BatchGenerator:
     def record_replies(self, replies: bytes) -> None:
         """Record the tokens, sessions and versions in the replies, for use in later operations."""
         for asked, answer in zip(self.asked, decode_all(replies), strict=False):
-            if isinstance(asked, list) and asked[:1] == [19] and answer[0] == 10:
-                self.revisions[asked[2]] = answer[1]
             if answer[0] != 0 or not isinstance(asked, list):
                 continue
             if asked[0] == 1:
@@ -94,11 +89,6 @@ class BatchGenerator:
                 self.sessions.append(answer[1])
             elif asked[0] == 31 and self.rng.randrange(4):
                 self.stamp += answer[1]  # Skip the grace period, which would block most later grants.
-            elif asked[0] in (16, 17, 22):
-                self.revisions[asked[1]] = answer[1]
-            elif asked[0] == 19:
-                self.tokens.append((asked[1], asked[2], answer[1]))
-                self.revisions[asked[2]] = answer[1]
             elif asked[0] in (14, 15, 23):
                 self.versions.append(answer[1])
         del self.tokens[:-12], self.sessions[:-5], self.versions[:-6], self.writes[:-6]
@@ -107,8 +97,6 @@ class BatchGenerator:
         rng = self.rng
         if self.records and rng.randrange(100) < self.records:
             return self._write()
-        if self.candidates and rng.randrange(100) < self.candidates:
-            return self._candidate_operation()
         kind = rng.randrange(100)
         if kind < 28:
             return [1, self._id(), self._name(), *self._terms()]
@@ -137,43 +125,6 @@ class BatchGenerator:
             [0], [20], [], [1], [10, 1],
         ]  # fmt: skip
         return rng.choice(others[:4] if rng.randrange(4) else others)
-
-    def _candidate_operation(self) -> list[Any]:
-        """Return a random candidate operation, usually with the latest known revision."""
-        rng = self.rng
-        kind, name, node = rng.randrange(20), self._name(), rng.choice([b"host:1", b"host:1", b"host:2", b"host:3"])
-        if rng.randrange(40) == 0:
-            return rng.choice(
-                [[16], [16, name, b"", 100, b""], [18, name, b"x" * 256], [17, name, node, 99], [19, bytes(16), name]]
-            )
-        if kind < 6:
-            return [
-                rng.choice([16, 16, 22]),
-                name,
-                node,
-                rng.choice(TTLS_MS),
-                rng.choice([b"", b"info", b"info", b"x" * 30]),
-            ]
-        if kind < 8:
-            return [17, name, node, rng.choice(TTLS_MS)]
-        if kind < 9:
-            return [18, name, node]
-        if kind < 13:
-            # Release the latest lease early, so that its outcome is counted.
-            return [5, *(self.tokens[-1] if self.tokens else self._holding()), rng.choice([0, 1, 1, 2, 3, 4, 5])]
-        terms = self._terms()
-        if rng.randrange(10):
-            terms[4] = node
-        revision = self.revisions.get(name, 0) + (0 if rng.randrange(4) else rng.choice([-1, 1]))
-        place = rng.choice([0, 0, 0, 1, 2, 1023, 1024])
-        claim = [
-            max(revision, 0),
-            rng.choice([1, 1, 2, 2, 3]),
-            place,
-            rng.choice([0, 50, 100, 604_800_000, 604_800_001]),
-            rng.choice([b"", b"", b"\x01", b"\x06", b"\xff" * 128, b"\xff" * 129]),
-        ]
-        return [19, self._id(), name, *terms, *claim]
 
     def _write(self) -> list[Any]:
         """Return a random record write, which is often a retry of an earlier one."""

@@ -8,7 +8,7 @@ import pytest
 
 from tenure.cluster._table import LeaseTable
 from tenure.core.limits import LEASE_MAX_MS
-from tests.ext.table.encoding import batch, pack
+from tests.ext.table.encoding import At, batch, pack
 from tests.ext.table.random_scripts import Machine
 from tests.ext.table.table_client import (
     FREED,
@@ -70,7 +70,7 @@ def test_restore_invalidates_existing_leases(client: TableClient) -> None:
         (FREED, b"free"),
         (FREED, b"hung"),
     ]
-    assert client.state()[8:10] == [[], []]
+    assert client.state()[At.SESSIONS : At.FORGOTTEN] == [[], []]
     asked = (extend(b"free", 2, free), check(b"hung", 1, hung), release(b"free", 2, free), session_renew(session))
     assert client.all(*asked) == [[NOT_HELD], [NOT_HELD], [NOT_HELD], [SESSION_ENDED]]
     # Retrying with the acquisition id of a lease from the backup is rejected as well.
@@ -163,3 +163,14 @@ def test_table_exposes_end_of_grace_period() -> None:
     table.apply(batch([pack([RESTORE, 0])], 60, 1))
     assert (table.grants_from, table.cluster_id, table.lease_count) == (3_060, b"", 0)
     assert table.next_free(b"job", 1, 100) == 3_060
+
+
+def test_grace_period_can_only_be_shortened_after_a_restore() -> None:
+    table = LeaseTable()
+    client = TableClient(table)
+    client.one(acquire(b"job", 1, lease_ms=2_000))
+    with pytest.raises(ValueError, match="only after RESTORE"):
+        table.shorten_grace_period(500)
+    client.one([RESTORE, 0])
+    table.shorten_grace_period(500)
+    assert (table.grants_from - table.time_ms, table.longest_ms) == (500, 500)

@@ -10,7 +10,7 @@ import pytest
 from tenure.cluster.protocol import limits
 from tenure.core.limits import LEASE_MAX_MS, LEASE_MIN_MS, MAX_LEADERS_MAX, NAME_MAX_BYTES, TOKEN_MAX
 from tenure.core.values import Outcome
-from tests.ext.table.encoding import HEADER, batch, decode_all, pack
+from tests.ext.table.encoding import HEADER, At, batch, decode_all, pack
 from tests.ext.table.random_scripts import Machine
 from tests.ext.table.table_client import (
     EPOCH,
@@ -181,7 +181,7 @@ def test_out_of_range_argument_is_reported_and_batch_continues(
 )
 def test_boundary_values_are_accepted(client: TableClient, operation: list[Any]) -> None:
     assert client.one(operation)[0] == OK
-    assert client.state()[9][0][11:] == [operation[7], operation[8]]
+    assert client.state()[At.LEASES][0][11:] == [operation[7], operation[8]]
 
 
 # Epochs and time
@@ -193,7 +193,7 @@ def test_epoch_entry_starts_epoch_without_advancing_time(client: TableClient) ->
     client.one(acquire(b"job", 1))
     assert client.send(batch([EPOCH], 9_000, 2)) == [[OK, 500]]
     assert client.events == []
-    assert client.state()[2:4] == [2, 500]
+    assert client.state()[At.EPOCH : At.NEXT_TOKEN] == [2, 500]
 
 
 @pytest.mark.shows("I3")
@@ -225,14 +225,14 @@ def test_epoch_operation_must_be_alone_in_batch(client: TableClient) -> None:
 def test_cluster_time_never_decreases(client: TableClient) -> None:
     for stamp, expected in ((500, 500), (499, 500), (0, 500), (-1, 500), (-(2**63), 500), (501, 501)):
         client.send(batch([TICK], stamp, 1))
-        assert client.state()[3] == expected
+        assert client.state()[At.TIME] == expected
 
 
 @pytest.mark.shows("I3")
 def test_batch_with_out_of_range_timestamp_is_applied_without_advancing_time(client: TableClient) -> None:
     for stamp in (limits.STAMP_MAX_MS + 1, 2**62, 2**63 - 1):
         assert client.send(batch([TICK], stamp, 1)) == [[OK]]
-        assert client.state()[3] == 0
+        assert client.state()[At.TIME] == 0
 
 
 @pytest.mark.shows("I7")
@@ -268,7 +268,7 @@ def test_only_first_init_takes_effect(client: TableClient) -> None:
 def test_init_never_lowers_token_counter(client: TableClient) -> None:
     client.one(acquire(b"job", 1))
     assert client.one([11, bytes(16), 999]) == [OK, bytes(16), 2]
-    assert client.state()[5] == bytes(16)
+    assert client.state()[At.CLUSTER_ID] == bytes(16)
 
 
 def test_format_level_never_decreases(client: TableClient) -> None:
@@ -305,17 +305,17 @@ def test_nothing_is_granted_when_tokens_are_exhausted(make: Callable[..., Machin
     assert client.one(acquire(b"a", 1))[1] == TOKEN_MAX - 1
     assert client.one(session_open())[1] == TOKEN_MAX
     assert client.all(acquire(b"b", 1), session_open()) == [[LIMIT, 3]] * 2
-    assert client.state()[4] == TOKEN_MAX + 1
+    assert client.state()[At.NEXT_TOKEN] == TOKEN_MAX + 1
 
 
 def test_event_numbers_are_consecutive_and_increasing(make: Callable[..., Machine]) -> None:
     client = TableClient(make())
-    assert client.state()[14] == 1
+    assert client.state()[At.NEXT_EVENT] == 1
     client.all(acquire(b"a", 1), acquire(b"b", 1), acquire(b"a", 2), release(b"a", 1, 1))
-    assert client.state()[14] == 4
+    assert client.state()[At.NEXT_EVENT] == 4
     # Like tokens, the event numbers of a new or restored group start above those of any earlier group.
     client.all([11, ident(9), 1_000_000], acquire(b"c", 1))
-    assert client.state()[14] == (1_000 << 21) + 1
+    assert client.state()[At.NEXT_EVENT] == (1_000 << 21) + 1
 
 
 def test_replies_and_events_are_concatenated_arrays(make: Callable[..., Machine]) -> None:

@@ -10,9 +10,8 @@ from typing import Any
 import pytest
 
 from tenure.cluster._table import LeaseTable
-from tenure.cluster.protocol import limits
 from tenure.core.limits import MAX_LEADERS_MAX, METADATA_MAX_BYTES, NAME_MAX_BYTES
-from tests.ext.table.encoding import batch, decode_all, pack
+from tests.ext.table.encoding import At, batch, decode_all, pack
 from tests.ext.table.table_client import (
     EPOCH,
     EXPIRED,
@@ -120,30 +119,12 @@ def test_restoring_large_groups_takes_linear_time() -> None:
     assert ms_grouped < 10 * ms_single, f"{ms_grouped:.1f} ms against {ms_single:.1f} ms"
 
 
-def snapshot_of_rosters(names: int, size: int) -> bytes:
-    table = fresh()
-    for name in range(names):
-        table.apply(batch([[16, b"n%05d" % name, b"node %d" % by, 60_000, b""] for by in range(size)], 0, 1))
-    return table.snapshot()
-
-
-@pytest.mark.shows("I6")
-def test_restoring_large_rosters_takes_linear_time() -> None:
-    """Rosters of a thousand candidates used to take 40 times as long to restore as rosters of eight."""
-    small, large = snapshot_of_rosters(1_280, 8), snapshot_of_rosters(10, 1_024)
-    table = LeaseTable()
-    ms_small = min(ms_of(lambda: table.restore(small)) for _ in range(3))
-    ms_large = min(ms_of(lambda: table.restore(large)) for _ in range(3))
-    assert table.snapshot() == large
-    assert ms_large < 8 * ms_small, f"{ms_large:.1f} ms against {ms_small:.1f} ms"
-
-
 @pytest.mark.parametrize("order", ["rising", "falling", "mixed"])
 @pytest.mark.shows("I1", "I6")
 def test_group_is_restored_regardless_of_slot_grant_order(order: str) -> None:
     slots = {"rising": range(100), "falling": range(99, -1, -1), "mixed": [i * 37 % 100 for i in range(100)]}[order]
     leases = [[ident(i), b"job", slot, i + 1, 0, 9_000, 9_000, 0, 101, 0, 0, b"w", b""] for i, slot in enumerate(slots)]
-    state = [b"tenure table", 1, 1, 0, 200, b"", 0, 9_000, [], leases, 0, [], [], [], 1]
+    state = [b"tenure table", 1, 1, 0, 200, b"", 0, 9_000, [], leases, 0, [], [], 1]
     table = LeaseTable()
     table.restore(pack(state))
     assert [row[1] for row in table.rows(b"job", 0)] == list(range(100))
@@ -155,25 +136,16 @@ def test_group_is_restored_regardless_of_slot_grant_order(order: str) -> None:
             broken = [list(lease) for lease in leases]
             broken[other][place] = value
             with pytest.raises(ValueError, match="not a snapshot"):
-                LeaseTable().restore(pack([*state[:9], broken, *state[10:]]))
+                LeaseTable().restore(pack([*state[: At.LEASES], broken, *state[At.FORGOTTEN :]]))
             # An expired lease may share its acquisition id with another lease, but not its slot.
             broken[one][5:7] = [1_000, 1_000]
-            late = [*state[:3], 2_000, *state[4:9], broken, *state[10:]]
+            late = [*state[: At.TIME], 2_000, *state[At.NEXT_TOKEN : At.LEASES], broken, *state[At.FORGOTTEN :]]
             if place == 0:
                 table.restore(pack(late))
                 assert table.snapshot() == pack(late)
             else:
                 with pytest.raises(ValueError, match="not a snapshot"):
                     table.restore(pack(late))
-
-
-def test_memory_stays_bounded_when_candidate_info_changes_size() -> None:
-    table, most = fresh(), 0
-    for size in range(limits.CANDIDATE_INFO_MAX_BYTES, 0, -64):
-        operations = [[16, b"job", b"node%d" % i, 60_000, i.to_bytes(4, "big") * (size // 4)] for i in range(512)]
-        assert {answer[0] for answer in decode_all(table.apply(batch(operations, 0, 1))[0])} == {OK}
-        most = max(most, table.candidate_bytes)
-    assert table.memory_bytes < 9 * most, f"{table.memory_bytes / most:.1f} times"
 
 
 @pytest.mark.full

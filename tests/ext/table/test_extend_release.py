@@ -7,6 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from tenure.core.limits import LEASE_MAX_MS
+from tests.ext.table.encoding import At
 from tests.ext.table.random_scripts import Machine
 from tests.ext.table.table_client import (
     ABANDONED,
@@ -184,7 +185,7 @@ def test_abandon_of_unheld_lease_is_noop(client: TableClient) -> None:
 
 def test_longest_requested_lease_time_is_remembered(client: TableClient) -> None:
     client.one(acquire(b"job", 1, lease_ms=2_000))
-    assert client.state()[7] == 2_000
+    assert client.state()[At.LONGEST] == 2_000
     client.one(extend(b"job", 1, 1, lease_ms=LEASE_MAX_MS))
     client.one(abandon(b"job", 1))
-    assert client.state()[7] == LEASE_MAX_MS
+    assert client.state()[At.LONGEST] == LEASE_MAX_MS

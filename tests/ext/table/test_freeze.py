@@ -16,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tenure.cluster._table import FrozenTable, LeaseTable
-from tests.ext.table.encoding import batch, decode, pack
+from tests.ext.table.encoding import At, batch, decode, pack
 from tests.ext.table.model import Model
 from tests.ext.table.random_scripts import BatchGenerator, TableComparison, run_script
 from tests.ext.table.table_client import EPOCH, acquire, release
@@ -103,7 +103,7 @@ def test_records_that_change_during_serialization_keep_their_frozen_state() -> N
     count, rng = 26_000, random.Random(1)
     table, ids = with_records(count), itertools.count(count + 1)
     state = decode(table.snapshot())[0]
-    state[11] = [[b"key-%d" % number, b"", number + 1, 0, b"v" * (number % 300)] for number in range(count)]
+    state[At.RECORDS] = [[b"key-%d" % number, b"", number + 1, 0, b"v" * (number % 300)] for number in range(count)]
 
     def change_some() -> None:
         keys = [b"key-%d" % rng.randrange(2 * count) for _ in range(100)]

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tenure.cluster._table import LeaseTable
-from tests.ext.table.encoding import batch, decode, pack
+from tests.ext.table.encoding import At, batch, decode, pack
 from tests.ext.table.invariants import InvariantChecker, State, check_state
 from tests.ext.table.model import Model
 from tests.ext.table.random_scripts import BatchGenerator, TableComparison, run_script
@@ -81,7 +81,7 @@ def restore_damaged_states(seed: int, count: int) -> int:
 
 def with_one_value_changed(snapshot: bytes, rng: random.Random) -> bytes:
     state: list[Any] = decode(snapshot)[0]
-    row = rng.choice([state, *state[8], *state[9], *state[11], *state[12]])
+    row = rng.choice([state, *state[At.SESSIONS], *state[At.LEASES], *state[At.RECORDS], *state[At.WRITES]])
     at = rng.choice([*range(8), 10]) if row is state else rng.randrange(len(row))
     if isinstance(row[at], int):
         row[at] = max(
@@ -93,7 +93,7 @@ def with_one_value_changed(snapshot: bytes, rng: random.Random) -> bytes:
     else:
         row[at] = rng.choice([b"", row[at] + b"a", row[at][:-1], bytes(16), b"n1"])
     if rng.randrange(10) == 0:
-        rng.shuffle(state[9])
+        rng.shuffle(state[At.LEASES])
     return pack(state)
 
 

@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
+from tests.ext.table.encoding import At
 from tests.ext.table.random_scripts import Machine
 from tests.ext.table.table_client import (
     EXPIRED,
@@ -73,7 +74,7 @@ def test_retry_returns_same_lease_unchanged(client: TableClient) -> None:
     before = client.state()
     assert client.one(acquire(b"job", 1, lease_ms=60_000)) == [OK, 1, 0, 700, False]
     assert client.events == []
-    assert client.state()[9] == before[9]
+    assert client.state()[At.LEASES] == before[At.LEASES]
 
 
 @pytest.mark.shows("I5")

@@ -7,7 +7,7 @@ import random
 import pytest
 
 from tenure.cluster._table import LeaseTable
-from tests.ext.table import mutants, mutants_candidates, mutants_records
+from tests.ext.table import mutants, mutants_records
 from tests.ext.table.encoding import Unreadable
 from tests.ext.table.model import Model
 from tests.ext.table.random_scripts import BatchGenerator, Machine, TableComparison, run_script
@@ -17,15 +17,14 @@ SCRIPTS = 300
 WRITES_MAX = 3
 
 
-def violation_in_script(make: type[Model], seed: int, kind: tuple[int, int, int], *, compare_with_table: bool) -> str:
+def violation_in_script(make: type[Model], seed: int, kind: tuple[int, int], *, compare_with_table: bool) -> str:
     """Run one script, and return the message of its first violation, or an empty string."""
-    records, candidates, sweep_max = kind
+    records, sweep_max = kind
     rng = random.Random(seed)
     machines: list[Machine] = [make(sweep_max=sweep_max, writes_max=WRITES_MAX)]
     if compare_with_table:
         machines.insert(0, LeaseTable(sweep_max=sweep_max, writes_max=WRITES_MAX))
     generator = BatchGenerator(rng, names=rng.choice([1, 2, 3]), ops_max=rng.choice([1, 5]), records=records)
-    generator.candidates = candidates
     try:
         run_script(TableComparison(machines, sweep_max), generator, 60)
     except AssertionError as violation:
@@ -38,9 +37,9 @@ def violation_in_script(make: type[Model], seed: int, kind: tuple[int, int, int]
 
 
 def first_violation(make: type[Model], *, compare_with_table: bool, scripts: int = SCRIPTS) -> str:
-    """Run scripts with and without records and candidates, and return the first violation, or an empty string."""
-    kinds = [(0, 0, 3), (40, 0, 1), (0, 60, 3)]
-    first = kinds[1 if make in mutants_records.ALL else 2 if make in mutants_candidates.ALL else 0]
+    """Run scripts with and without records, and return the first violation, or an empty string."""
+    kinds = [(0, 3), (40, 1)]
+    first = kinds[1 if make in mutants_records.ALL else 0]
     for kind in sorted(kinds, key=lambda kind: kind != first):
         for seed in range(scripts):
             found = violation_in_script(make, seed, kind, compare_with_table=compare_with_table)

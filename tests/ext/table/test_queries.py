@@ -12,7 +12,7 @@ import pytest
 
 from tenure.cluster._table import LeaseTable
 from tests.ext.table import model_views
-from tests.ext.table.encoding import batch, pack
+from tests.ext.table.encoding import At, batch, pack
 from tests.ext.table.model import Model
 from tests.ext.table.random_scripts import BatchGenerator, TableComparison
 from tests.ext.table.table_client import (
@@ -253,7 +253,7 @@ def test_next_free_is_zero_or_earliest_expiry(table: LeaseTable, client: TableCl
 def test_next_free_respects_grace_period(table: LeaseTable, client: TableClient) -> None:
     client.one(acquire(b"job", 1))
     state = client.state()
-    state[6] = 5_000
+    state[At.GRANTS_FROM] = 5_000
     table.restore(pack(state))
     assert table.next_free(b"job", 1, 0) == 5_000
     assert table.next_free(b"other", 1, 4_999) == 5_000
@@ -296,7 +296,6 @@ def compare_reads(table: LeaseTable, model: Model, rng: random.Random) -> None:
     leaders = rng.choice([1, 2, 3, 1_024])
     assert table.next_free(name, leaders, now) == model_views.next_free(model, name, leaders, now)
     assert table.next_deadline() == model_views.next_deadline(model)
-    assert table.candidates(name, now) == model_views.candidates(model, name, now)
     prefix, limit = rng.choice([b"", b"n", b"n1", b"x"]), rng.choice([1, 2, 5])
     listed = [row for rows in pages(table, prefix, limit, now_ms=now) for row in rows]
     assert sorted(listed) == [row for row in model_views.all_rows(model, now) if row[0].startswith(prefix)]

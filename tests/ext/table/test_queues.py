@@ -12,10 +12,10 @@ import pytest
 from tenure.cluster._table import LeaseTable
 from tenure.cluster.protocol.limits import POSITION_BYTES
 from tenure.core.index import NUMBER_MAX
-from tests.ext.table.encoding import batch, decode
+from tests.ext.table.encoding import At, batch, decode
 from tests.ext.table.table_client import LIMIT, OK, TableClient, ident
 from tests.ext.table.test_costs import fresh, ms_of
-from tests.ext.table.test_records import RECORDS, delete, put
+from tests.ext.table.test_records import delete, put
 
 pytestmark = pytest.mark.quick
 
@@ -27,7 +27,7 @@ def place(key: bytes, write: int, queue: bytes, time: int, level: int = 0, value
 
 
 def check_queries(table: LeaseTable, rng: random.Random) -> None:
-    records = decode(table.snapshot())[0][RECORDS]
+    records = decode(table.snapshot())[0][At.RECORDS]
     queues: dict[bytes, list[tuple[int, bytes, int, int, int]]] = {}
     for key, _, version, _, value, queue, time, level in (row for row in records if len(row) > 5):
         queues.setdefault(queue, []).append((time, key, level, version, len(key + value) + POSITION_BYTES))

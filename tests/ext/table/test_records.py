@@ -10,7 +10,7 @@ import pytest
 from tenure.cluster._table import LeaseTable
 from tenure.cluster.protocol import limits
 from tenure.core.limits import RECORD_VALUE_MAX_BYTES, TOKEN_MAX
-from tests.ext.table.encoding import batch, decode, pack
+from tests.ext.table.encoding import At, batch, decode, pack
 from tests.ext.table.random_scripts import Machine
 from tests.ext.table.table_client import (
     INVALID,
@@ -28,7 +28,6 @@ from tests.ext.table.table_client import (
 pytestmark = pytest.mark.quick
 
 FENCED, VERSION_DIFFERS, FORGOTTEN = 9, 10, 11
-RECORDS, WRITES = 11, 12  # The positions of these fields in a snapshot.
 
 
 def put(
@@ -52,10 +51,10 @@ def delete(
 def test_record_is_written_read_and_deleted(client: TableClient) -> None:
     assert client.one(put(b"key", b"one", 1)) == [OK, 1, 0]
     assert client.one(put(b"key", b"two", 2)) == [OK, 2, 0]
-    assert client.state()[RECORDS] == [[b"key", b"", 2, 0, b"two"]]
+    assert client.state()[At.RECORDS] == [[b"key", b"", 2, 0, b"two"]]
     assert client.one(delete(b"key", 3)) == [OK, 3, 0]
     assert client.one(delete(b"key", 4)) == [OK, 0, 0]
-    assert client.state()[RECORDS] == []
+    assert client.state()[At.RECORDS] == []
 
 
 @pytest.mark.shows("I2")
@@ -137,7 +136,7 @@ def test_retried_write_is_applied_once_despite_later_writes(client: TableClient)
     client.one(release(b"job", 1, token))
     assert client.one(put(b"key", b"one", 1, by=(b"job", token), expected=0, known=0)) == first
     assert client.one(delete(b"key", 3, by=(b"job", token), known=0)) == removed
-    assert client.state()[RECORDS] == [[b"key", b"", again[1], 0, b"three"]]
+    assert client.state()[At.RECORDS] == [[b"key", b"", again[1], 0, b"three"]]
 
 
 @pytest.mark.shows("I10")
@@ -145,7 +144,7 @@ def test_retry_older_than_write_history_is_rejected(make: Callable[..., Machine]
     client = TableClient(make(writes_max=2))
     first = client.one(put(b"key", b"one", 1))[1]
     client.all(put(b"key", b"two", 2), put(b"key", b"three", 3))
-    assert [write[0] for write in client.state()[WRITES]] == [ident(2), ident(3)]
+    assert [write[0] for write in client.state()[At.WRITES]] == [ident(2), ident(3)]
     assert client.one(put(b"key", b"one", 1, known=first - 1)) == [FORGOTTEN]
     assert client.one(delete(b"key", 9, known=0)) == [FORGOTTEN]
     # This write was first sent after the evicted one, so the history would still have it if it had been applied.
@@ -187,7 +186,7 @@ def test_longest_key_name_and_value_are_accepted(client: TableClient) -> None:
     token = client.one(acquire(name, 1))[1]
     version = client.one(put(key, value, 1, by=(name, token)))[1]
     before = client.machine.snapshot()
-    assert decode(before)[0][RECORDS] == [[key, name, version, token, value]]
+    assert decode(before)[0][At.RECORDS] == [[key, name, version, token, value]]
     client.machine.restore(before)
     assert client.machine.snapshot() == before
 
@@ -216,7 +215,7 @@ def test_total_size_of_records_is_limited(make: Callable[..., Machine]) -> None:
 def test_nothing_is_written_when_versions_are_exhausted(client: TableClient) -> None:
     client.one(put(b"key", b"", 1))
     state = client.state()
-    state[4] = TOKEN_MAX
+    state[At.NEXT_TOKEN] = TOKEN_MAX
     client.machine.restore(pack(state))
     client = TableClient(client.machine)
     assert client.one(put(b"key", b"last", 2)) == [OK, TOKEN_MAX, 0]
@@ -230,11 +229,11 @@ def test_snapshot_write_history_is_limited_to_default_size() -> None:
     kept = limits.RECORD_WRITES_KEPT
     table = LeaseTable()
     state = client.state()
-    state[4] = kept + 10
-    state[WRITES] = [[ident(number), number, 0] for number in range(1, kept + 1)]
+    state[At.NEXT_TOKEN] = kept + 10
+    state[At.WRITES] = [[ident(number), number, 0] for number in range(1, kept + 1)]
     table.restore(pack(state))
     assert table.snapshot() == pack(state)
-    state[WRITES].append([ident(kept + 1), kept + 1, 0])
+    state[At.WRITES].append([ident(kept + 1), kept + 1, 0])
     with pytest.raises(ValueError, match="not a snapshot"):
         table.restore(pack(state))
 
@@ -242,29 +241,29 @@ def test_snapshot_write_history_is_limited_to_default_size() -> None:
 @pytest.mark.parametrize(
     ("place", "value"),
     [
-        (10, 9),
-        (10, 1),
-        (RECORDS, [[b"key", b"", 9, 0, b""]]),
-        (RECORDS, [[b"key", b"", 0, 0, b""]]),
-        (RECORDS, [[b"-", b"", 3, 0, b""]]),
-        (RECORDS, [[b"key", b"job", 3, 0, b""]]),
-        (RECORDS, [[b"key", b"", 3, 1, b""]]),
-        (RECORDS, [[b"key", b"a b", 3, 1, b""]]),
-        (RECORDS, [[b"key", b"job", 3, 3, b""]]),
-        (RECORDS, [[b"key", b"", 3, 0, b"v" * (RECORD_VALUE_MAX_BYTES + 1)]]),
-        (RECORDS, [[b"key", b"", 3, 0, b""], [b"key", b"", 4, 0, b""]]),
-        (RECORDS, [[b"key", b"", 4, 0, b""], [b"other", b"", 3, 0, b""]]),
-        (RECORDS, [[b"key", b"", 3, 0]]),
-        (RECORDS, [[b"key", b"", 3, 0, b"", b"q", 0]]),
-        (RECORDS, [[b"key", b"", 3, 0, b"", b"", 0, 0]]),
-        (RECORDS, [[b"key", b"", 3, 0, b"", b"q" * 129, 0, 0]]),
-        (RECORDS, [[b"key", b"", 3, 0, b"", b"q", 2**53, 0]]),
-        (RECORDS, [[b"key", b"", 3, 0, b"", b"q", 0, 2**53]]),
-        (WRITES, [[b"x" * 15, 3, 0]]),
-        (WRITES, [[b"x" * 16, 9, 0]]),
-        (WRITES, [[b"x" * 16, 3, 3]]),
-        (WRITES, [[b"x" * 16, 3, 0], [b"x" * 16, 4, 0]]),
-        (WRITES, [[b"x" * 16, 4, 0], [b"y" * 16, 3, 0]]),
+        (At.FORGOTTEN, 9),
+        (At.FORGOTTEN, 1),
+        (At.RECORDS, [[b"key", b"", 9, 0, b""]]),
+        (At.RECORDS, [[b"key", b"", 0, 0, b""]]),
+        (At.RECORDS, [[b"-", b"", 3, 0, b""]]),
+        (At.RECORDS, [[b"key", b"job", 3, 0, b""]]),
+        (At.RECORDS, [[b"key", b"", 3, 1, b""]]),
+        (At.RECORDS, [[b"key", b"a b", 3, 1, b""]]),
+        (At.RECORDS, [[b"key", b"job", 3, 3, b""]]),
+        (At.RECORDS, [[b"key", b"", 3, 0, b"v" * (RECORD_VALUE_MAX_BYTES + 1)]]),
+        (At.RECORDS, [[b"key", b"", 3, 0, b""], [b"key", b"", 4, 0, b""]]),
+        (At.RECORDS, [[b"key", b"", 4, 0, b""], [b"other", b"", 3, 0, b""]]),
+        (At.RECORDS, [[b"key", b"", 3, 0]]),
+        (At.RECORDS, [[b"key", b"", 3, 0, b"", b"q", 0]]),
+        (At.RECORDS, [[b"key", b"", 3, 0, b"", b"", 0, 0]]),
+        (At.RECORDS, [[b"key", b"", 3, 0, b"", b"q" * 129, 0, 0]]),
+        (At.RECORDS, [[b"key", b"", 3, 0, b"", b"q", 2**53, 0]]),
+        (At.RECORDS, [[b"key", b"", 3, 0, b"", b"q", 0, 2**53]]),
+        (At.WRITES, [[b"x" * 15, 3, 0]]),
+        (At.WRITES, [[b"x" * 16, 9, 0]]),
+        (At.WRITES, [[b"x" * 16, 3, 3]]),
+        (At.WRITES, [[b"x" * 16, 3, 0], [b"x" * 16, 4, 0]]),
+        (At.WRITES, [[b"x" * 16, 4, 0], [b"y" * 16, 3, 0]]),
     ],
 )
 @pytest.mark.shows("I6")
@@ -283,7 +282,6 @@ def test_invalid_records_in_snapshot_are_rejected(place: int, value: Any) -> Non
         0,
         [[b"key", b"job", 3, 2, b"v"]],
         [[b"w" * 16, 3, 2]],
-        [],
         1,
     ]
     table = LeaseTable()
@@ -335,7 +333,7 @@ def test_records_stay_fenced_after_restore(client: TableClient) -> None:
     client.all(put(b"bound", b"mine", 1, by=(b"job", token)), put(b"free", b"", 2))
     before = client.state()
     client.one([31, 0])
-    assert client.state()[10:13] == before[10:13]
+    assert client.state()[At.FORGOTTEN : At.NEXT_EVENT] == before[At.FORGOTTEN : At.NEXT_EVENT]
     assert client.one(put(b"bound", b"late", 3, by=(b"job", token))) == [FENCED, b"job"]
     assert client.one(put(b"bound", b"mine", 1, by=(b"job", token), known=0))[0] == OK
     client.pass_time(1_000)

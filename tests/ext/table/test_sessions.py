@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
+from tests.ext.table.encoding import At
 from tests.ext.table.random_scripts import Machine
 from tests.ext.table.table_client import (
     EXPIRED,
@@ -171,11 +172,11 @@ def test_released_lease_is_detached_from_session(client: TableClient) -> None:
 def test_expired_session_is_removed_and_its_leases_detached(client: TableClient) -> None:
     session = open_session(client)
     client.one(acquire(b"job", 1, lease_ms=5_000, session=session))
-    assert client.state()[8] == [[session, 1_000, 1_000, 0, b"host:1"]]
-    assert client.state()[9][0][9] == session
+    assert client.state()[At.SESSIONS] == [[session, 1_000, 1_000, 0, b"host:1"]]
+    assert client.state()[At.LEASES][0][9] == session
     client.wait(1_000)
-    assert client.state()[8] == []
-    assert client.state()[9][0][5:10] == [5_000, 5_000, 0, 1, 0]
+    assert client.state()[At.SESSIONS] == []
+    assert client.state()[At.LEASES][0][5:10] == [5_000, 5_000, 0, 1, 0]
 
 
 def test_number_of_sessions_is_limited(make: Callable[..., Machine]) -> None:

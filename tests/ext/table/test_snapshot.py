@@ -11,7 +11,7 @@ from tenure.cluster._table import LeaseTable
 from tenure.cluster.protocol import limits
 from tenure.cluster.protocol.limits import FORMAT_LEVEL
 from tenure.core.limits import LEASE_MAX_MS, RECORD_VALUE_MAX_BYTES, TOKEN_MAX
-from tests.ext.table.encoding import batch, decode, pack, pack_random_width
+from tests.ext.table.encoding import At, batch, decode, pack, pack_random_width
 from tests.ext.table.invariants import State, check_state
 from tests.ext.table.model import Model
 from tests.ext.table.random_scripts import BatchGenerator, TableComparison, run_script
@@ -40,9 +40,6 @@ def places(*names: str) -> dict[str, int]:
     return {name: place for place, name in enumerate(names)}
 
 
-HEAD = places("magic", "level", "epoch", "time", "next_token", "cluster_id", "grants_from", "longest") | {
-    "next_event": 14
-}
 SESSION = places("id", "deadline", "lease_ms", "revoked", "node_id")
 LEASE = places(
     *("id", "name", "slot", "token", "granted", "deadline", "lease_ms", "min_ms", "max_leaders", "session", "flags"),
@@ -82,7 +79,7 @@ def test_snapshot_does_not_depend_on_seed_or_history() -> None:
 @pytest.mark.shows("I6")
 def test_empty_table_snapshot_round_trip() -> None:
     table = LeaseTable()
-    assert decode(table.snapshot())[0] == [b"tenure table", FORMAT_LEVEL, 0, 0, 1, b"", 0, 0, [], [], 0, [], [], [], 1]
+    assert decode(table.snapshot())[0] == [b"tenure table", FORMAT_LEVEL, 0, 0, 1, b"", 0, 0, [], [], 0, [], [], 1]
     table.restore(table.snapshot())
     assert table.snapshot() == LeaseTable().snapshot()
 
@@ -119,14 +116,21 @@ def test_snapshot_is_read_in_any_width_and_written_in_shortest() -> None:
 )
 def test_invalid_header_is_rejected(place: str, value: Any) -> None:
     state = a_rich_state()
-    state[HEAD[place]] = value
+    state[At[place.upper()]] = value
+    with pytest.raises(ValueError, match="not a snapshot"):
+        restored(state)
+
+
+def test_snapshot_with_an_extra_list_is_rejected() -> None:
+    state = a_rich_state()
+    state.insert(At.NEXT_EVENT, [])
     with pytest.raises(ValueError, match="not a snapshot"):
         restored(state)
 
 
 def test_largest_event_number_is_restored() -> None:
     state = a_rich_state()
-    state[HEAD["next_event"]] = limits.EVENT_MAX
+    state[At.NEXT_EVENT] = limits.EVENT_MAX
     assert restored(state).next_event == limits.EVENT_MAX
 
 
@@ -147,7 +151,7 @@ def test_largest_event_number_is_restored() -> None:
 )
 def test_invalid_session_is_rejected(which: int, place: str, value: Any) -> None:
     state = a_rich_state()
-    state[8][which][SESSION[place]] = value
+    state[At.SESSIONS][which][SESSION[place]] = value
     with pytest.raises(ValueError, match="not a snapshot"):
         restored(state)
 
@@ -189,7 +193,7 @@ def test_invalid_session_is_rejected(which: int, place: str, value: Any) -> None
 def test_invalid_lease_is_rejected(which: int, place: str, value: Any) -> None:
     state = a_rich_state()
     assert restored(state).lease_count == 5
-    state[9][which][LEASE[place]] = value
+    state[At.LEASES][which][LEASE[place]] = value
     with pytest.raises(ValueError, match="not a snapshot"):
         restored(state)
 
@@ -197,43 +201,42 @@ def test_invalid_lease_is_rejected(which: int, place: str, value: Any) -> None:
 @pytest.mark.shows("I1")
 def test_group_exceeding_max_leaders_is_rejected() -> None:
     state = a_rich_state()
-    state[9][PLAIN][LEASE["name"]] = b"group"
-    state[9][PLAIN][LEASE["slot"]] = 2
-    state[9][PLAIN][LEASE["max_leaders"]] = 3
+    state[At.LEASES][PLAIN][LEASE["name"]] = b"group"
+    state[At.LEASES][PLAIN][LEASE["slot"]] = 2
+    state[At.LEASES][PLAIN][LEASE["max_leaders"]] = 3
     with pytest.raises(ValueError, match="not a snapshot"):
         restored(state)
-    state[9][GROUP_2][LEASE["max_leaders"]] = 3
+    state[At.LEASES][GROUP_2][LEASE["max_leaders"]] = 3
     assert restored(state).lease_count == 5
 
 
 def test_lease_older_than_its_session_is_rejected() -> None:
     state = a_rich_state()
-    del state[9][MARKED]
-    state[8][1][SESSION["id"]] = 5
-    state[9][GROUP_2][LEASE["session"]] = 0
+    del state[At.LEASES][MARKED]
+    state[At.SESSIONS][1][SESSION["id"]] = 5
+    state[At.LEASES][GROUP_2][LEASE["session"]] = 0
     assert restored(state).session_count == 2
-    state[9][GROUP_2][LEASE["session"]] = 5
+    state[At.LEASES][GROUP_2][LEASE["session"]] = 5
     with pytest.raises(ValueError, match="not a snapshot"):
         restored(state)
 
 
 @pytest.mark.shows("I1")
 def test_expired_leases_are_exempt_from_holder_checks() -> None:
-    state = [b"tenure table", 1, 1, 5_000, 9, b"", 0, 1_000, [], [], 0, [], [], [], 1]
+    state = [b"tenure table", 1, 1, 5_000, 9, b"", 0, 1_000, [], [], 0, [], [], 1]
     lease = [ident(1), b"job", 0, 1, 0, 1_000, 1_000, 0, 2, 0, 0, b"", b""]
-    state[9] = [lease, [*lease[:2], 1, 2, *lease[4:]]]
+    state[At.LEASES] = [lease, [*lease[:2], 1, 2, *lease[4:]]]
     assert restored(state).lease_count == 2
 
 
 def a_large_state() -> list[Any]:
-    """Return a state with many elements in each list, including the largest possible record and roster."""
+    """Return a state with many elements in each list, including the largest possible record."""
     state = a_rich_state()
-    state[4] = 100_000
-    state[11] = [[b"k%d" % n, b"", 100 + n, 0, bytes(n if n % 100 else RECORD_VALUE_MAX_BYTES)] for n in range(500)]
-    state[12] = [[ident(n), n, 0] for n in range(1, 5_000)]
-    info, count = bytes(limits.CANDIDATE_INFO_MAX_BYTES), limits.CANDIDATES_PER_NAME_MAX
-    candidates = [[b"%0255d" % n, n + 1, 5_000, 0, None, None, 0, 0, info, 0] for n in range(count)]
-    state[13] = [[b"roster%d" % n, 2_000 + n, 0, None, candidates] for n in range(2)]
+    state[At.NEXT_TOKEN] = 100_000
+    state[At.RECORDS] = [
+        [b"k%d" % n, b"", 100 + n, 0, bytes(n if n % 100 else RECORD_VALUE_MAX_BYTES)] for n in range(500)
+    ]
+    state[At.WRITES] = [[ident(n), n, 0] for n in range(1, 5_000)]
     return state
 
 

@@ -55,9 +55,6 @@ class ModelTable(Model):
             keys
         ) > limit else None
 
-    def candidates(self, name: bytes, now_ms: int) -> tuple[int, int, list[tuple[Any, ...]]]:
-        return model_views.candidates(self, name, now_ms)
-
     def next_deadline(self) -> int:
         return model_views.next_deadline(self)
 
