@@ -214,7 +214,7 @@ class StrategicLeaderElector(CandidateMixin, LeaderElector):
         """Return whom the strategy would elect and why, without acquiring a lease. Errors are as in ``candidates``."""
         return self._strategy.elect(self.candidates(name))
 
-    def _attempt(self, full_name: str) -> Callable[[str], Lease | None]:
+    def _bound_acquire(self, full_name: str) -> Callable[[str], Lease | None]:
         return self._acquire
 
     def _acquire(self, full_name: str) -> Lease | None:

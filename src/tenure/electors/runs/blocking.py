@@ -127,23 +127,13 @@ class LeaderElector(LeadingMixin):
         check_sync(action)
         run: ElectorRun[T] = self._new_run(name)
         granted: list[Lease | None] = []
-        # Ctrl-C can raise between any two Python instructions. ``list.extend`` stores the lease from C code, so an
-        # interrupt cannot drop it between the return and the assignment. The release is repeated in two nested
-        # ``finally`` blocks, because a single interrupt can abort only one of them.
+        # The release is repeated in two nested ``finally`` blocks, because one Ctrl-C can abort only one of them.
         try:
             try:
-                acquire = self._attempt(run.name)
-                granted.extend(map(acquire, (run.name,)))
-                lease = granted[0]
-                if lease is None:
-                    run.skipped()
-                else:
-                    run.granted(lease)
-                    if run.may_begin():
-                        context.push(lease)
-                        value = action(*args, **kwargs)
-                        run.result_error = check_returned(action, value)
-                        run.completed(value)
+                if _acquire(self, run, granted):
+                    value = action(*args, **kwargs)
+                    run.result_error = check_returned(action, value)
+                    run.completed(value)
             except BaseException as error:
                 run.failed(error)
                 if not granted:
@@ -185,18 +175,12 @@ class Leading(Generic[L]):
         if self._granted:
             raise UsageError(f"leading({self._run.name!r}) was entered twice", "call leading(name) for each with block")
         try:
-            acquire = self._elector._attempt(self._run.name)
-            self._granted.extend(map(acquire, (self._run.name,)))
+            may_begin = _acquire(self._elector, self._run, self._granted)
             lease: Any = self._granted[0]
-            if lease is not None:
-                self._run.granted(lease)
-                if not self._run.may_begin():
-                    raise lost_error(lease)
-                context.push(lease)
-            else:
-                self._run.skipped()
-                if not self._optional:
-                    raise not_granted(self._run.name)
+            if lease is None and not self._optional:
+                raise not_granted(self._run.name)
+            if lease is not None and not may_begin:
+                raise lost_error(lease)
             entered: L = lease
             return entered
         except BaseException as error:
@@ -218,6 +202,22 @@ class Leading(Generic[L]):
         self._elector._after_run(self._run)
         if error is None:
             self._run.value()
+
+
+def _acquire(elector: LeadingMixin, run: ElectorRun[T], granted: list[Lease | None]) -> bool:
+    """Ask for the lease, append the answer to ``granted``, and return whether the work may begin."""
+    acquire = elector._bound_acquire(run.name)
+    # This is ``granted.append(acquire(run.name))`` in C code, so Ctrl-C cannot drop the lease before it is stored.
+    granted.extend(map(acquire, (run.name,)))
+    lease = granted[0]
+    if lease is None:
+        run.skipped()
+        return False
+    run.granted(lease)
+    if not run.may_begin():
+        return False
+    context.push(lease)
+    return True
 
 
 def _abandon(run: ElectorRun[None], granted: list[Lease | None]) -> None:
