@@ -54,7 +54,7 @@ from tenure.runtime.processes import can_monitor, own_mark
 T = TypeVar("T")
 
 PROMISES: Final = Promises(
-    "raft", fair_queue=True, global_order=True, acquire_all=True, watches=True,
+    "raft", fair_queue=True, global_order=True,
     raft_group=True, loss="noticed", wakes="push",
 )  # fmt: skip
 

@@ -21,7 +21,7 @@ from tenure.cluster.replica.drain import DRAIN_TIMEOUT_S
 from tenure.cluster.replica.shared_node import open_shared
 from tenure.cluster.storage import Durability
 from tenure.core.arguments import Seconds, limit_s
-from tenure.core.promises import unsupported
+from tenure.core.backend import group_of
 from tenure.runtime.errors import UsageError
 
 
@@ -172,6 +172,6 @@ def local_async(*, node_id: str | None = None) -> AwaitableCoordinator:
 def raft_of(coordinator: Coordinator) -> RaftBackend:
     """Return the coordinator's Raft client. Raises UsageError if the coordinator uses another backend."""
     backend = coordinator._backend
-    if not isinstance(backend, RaftBackend):
-        raise unsupported("this command", backend.promises)
+    group_of(backend, "this command")
+    assert isinstance(backend, RaftBackend)
     return backend

@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 import pytest
 
 import tenure
-from tests.contract.support_backend import PlainBackend, plain
+from tests.contract.support_backend import plain
 from tests.contract.support_forms import (
     TIMEOUT_S,
     Asyncio,
@@ -181,7 +181,7 @@ def _is_supported(item: pytest.Item, kind: str, form: str) -> bool:
         return False  # These electors have no ``leading`` of their own.
     needs = {promise for mark in item.iter_markers("needs") for promise in mark.args}
     if kind == "plain":
-        return item.path.name != "test_index.py" and all(getattr(PlainBackend.promises, promise) for promise in needs)
+        return item.path.name != "test_index.py" and not needs
     # A store that notifies its waiters serves them in order unless one dies, so it passes the ``fair_queue`` tests.
     return kind not in STORES or not needs & {"global_order", "raft_group"}
 

@@ -1,4 +1,4 @@
-"""A minimal in-memory backend that satisfies the contract but has no optional features.
+"""A minimal in-memory backend that satisfies the contract but has no watches.
 
 Tokens are counted from 1 for each name, and waiting clients poll. Running the contract tests against this backend shows
 that the library does not rely on guarantees that only Raft provides.
@@ -22,7 +22,7 @@ from tenure.core.held_leases import HeldLeases
 from tenure.core.index import Indexed, Taken, Want
 from tenure.core.lease_state import LeaseState, local_deadline
 from tenure.core.pause import TimedPause
-from tenure.core.promises import Promises, unsupported
+from tenure.core.promises import Promises
 from tenure.core.values import Extended, LeaderGroupState, LeaderInfo, LeaseInfo, NotHeld, Outcome, Record
 from tenure.runtime.call_loop import CallLoop
 from tenure.runtime.env import LoopEnv, default_node_id
@@ -104,12 +104,17 @@ class PlainBackend(Backend):
         return slot if slot is not None and slot.live and slot.lease.token == lease.token else None
 
     def acquire(self, spec: AcquireSpec, timeout_s: float) -> Step:
-        (name,), until = spec.names, self.loop.clock() + spec.wait_ms / 1000
+        until = self.loop.clock() + spec.wait_ms / 1000
 
-        def grant() -> object:
-            taken, now = self._taken(name), self.loop.clock()
-            if len(taken) >= min([spec.max_leaders, *(slot.spec.max_leaders for slot in taken.values())]):
-                return _WAITING if now < until else None
+        def grant_all() -> object:
+            for taken in map(self._taken, spec.names):
+                if len(taken) >= min([spec.max_leaders, *(slot.spec.max_leaders for slot in taken.values())]):
+                    return _WAITING if self.loop.clock() < until else None
+            return [grant(name) for name in spec.names]
+
+        def grant(name: bytes) -> LeaseState:
+            taken = self._taken(name)
+            now = self.loop.clock()
             number = next(number for number in itertools.count() if number not in taken)
             lease = LeaseState(
                 self.held, name, b"", next(self._counters[name]), number, spec.node_id, spec.lease_ms, spec.auto_extend
@@ -119,9 +124,13 @@ class PlainBackend(Backend):
             if spec.auto_extend:
                 lease.renew = lambda: self._extend(lease, spec.lease_ms)
             self.held.add(lease, None)
-            return [lease]
+            return lease
 
-        return Step(self.loop, grant, lambda leases: begin_release(self, leases[0], Outcome.NOT_STARTED, None))
+        return Step(
+            self.loop,
+            grant_all,
+            lambda leases: [begin_release(self, each, Outcome.NOT_STARTED, None) for each in leases],
+        )
 
     def _prolong(self, slot: Slot, lease_ms: int) -> None:
         now = self.loop.clock()
@@ -272,10 +281,13 @@ class PlainBackend(Backend):
     def losses(self, timeout_s: float) -> Step:
         return Step(self.loop, tuple)
 
-    def _watch(self, *args: Any, **kwargs: Any) -> Any:
-        raise unsupported("watch", self.promises)
+    async def lease_history(self, name: bytes, timeout_s: float, wait: Wait) -> list[Any]:
+        return []
 
-    newest_event = events = record_feed = lease_history = _watch
+    def _watch(self, *args: Any, **kwargs: Any) -> Any:
+        raise NotImplementedError("mark this test as needing watches")
+
+    newest_event = events = record_feed = _watch
 
     def _publish(self, callbacks: list[Callable[[str], object]], text: str) -> None:
         for callback in callbacks if text else ():

@@ -281,7 +281,6 @@ def test_leases_lists_live_leases_by_prefix(pair: CoordinatorPair, form: Form, n
     assert form.leases(pair.other, name) == []
 
 
-@pytest.mark.needs("acquire_all")
 def test_acquire_all_grants_all_or_none(pair: CoordinatorPair, form: Form, name: str) -> None:
     names = [f"{name}/{each}" for each in "cab"]
     blocker = form.acquire(pair.other, names[1])

@@ -38,7 +38,7 @@ PRINTED: dict[str, dict[str, list[str]]] = {
         "opentelemetry": ["report written"],
         "history": ["completed by a", "completed by b", "from a to b"],
     },
-    "guarantees": {"promises": ["ready: True", "local has watches: True", "closed: True"]},
+    "guarantees": {"promises": ["ready: True", "local has a fair queue: True", "closed: True"]},
     "locks": {
         "lock": ["holding order/17"],
         "one": ["holding import"],

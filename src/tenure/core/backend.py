@@ -20,7 +20,7 @@ from tenure.core.held_leases import HeldLeases
 from tenure.core.index import Indexed, Position, QueueSize, Taken, Want
 from tenure.core.lease_state import LeaseState
 from tenure.core.limits import NODE_ID_MAX_BYTES
-from tenure.core.promises import Promises, unsupported
+from tenure.core.promises import Promises
 from tenure.core.shutdown import Shutdown
 from tenure.core.values import (
     ExtendOutcome,
@@ -33,6 +33,7 @@ from tenure.core.values import (
     WatchGap,
 )
 from tenure.runtime.call_loop import Call, CallLoop
+from tenure.runtime.errors import UsageError
 from tenure.runtime.io_thread import IoThread
 from tenure.runtime.waiters import TaskWaiter, ThreadWaiter
 
@@ -384,7 +385,7 @@ class Backend(ABC):
 def group_of(backend: Backend, about: str) -> GroupAdmin:
     """Return ``backend.group``, or raise UsageError for a store."""
     if backend.group is None:
-        raise unsupported(about, backend.promises)
+        raise UsageError(f"{about} is not supported on {backend.promises.store}", "connect to a Raft group")
     return backend.group
 
 

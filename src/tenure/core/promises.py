@@ -5,8 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final, Literal
 
-from tenure.runtime.errors import UsageError
-
 POOLER_WARNING: Final = (
     "A connection pooler is in use, so waiters poll instead of being notified, and leases can expire while the pool "
     "is full. Connect directly, or give tenure its own pool"
@@ -24,12 +22,9 @@ class Promises:
         store: the kind of backend, such as ``"raft"``, ``"postgresql"`` or ``"local"``.
         fair_queue: whether waiting clients are served in order without polling, and are listed by ``state``.
         global_order: whether tokens and versions also increase across names and keys. If not, only compare those of the
-            same name or key.
+            same name or key, and expect a resumed watch to start with a gap.
         poll_interval: the minimum number of seconds between polls of a record that has no change notifications. 0 means
             that polling is cheap.
-        acquire_all: whether ``acquire_all`` is supported.
-        watches: whether ``watch``, ``records.watch`` and ``lease_history`` are supported. Without ``global_order``, a
-            resumed watch starts with a gap.
         raft_group: whether ``status``, ``members`` and ``transfer_leadership`` are supported.
         loss: ``"noticed"`` if tenure can detect that the store lost data, as in a failover or a restore. Only then can
             tenure wait for the forgotten leases to expire before it grants new ones.
@@ -47,8 +42,6 @@ class Promises:
     fair_queue: bool = False
     global_order: bool = False
     poll_interval: float = 0.0
-    acquire_all: bool = False
-    watches: bool = False
     raft_group: bool = False
     loss: Literal["noticed", "unnoticed"] = "unnoticed"
     records: Literal["durable", "may_lose_writes"] = "durable"
@@ -100,9 +93,3 @@ def may_lose_writes_unnoticed(promises: Promises) -> bool:
     On PostgreSQL, every crash and failover starts a new epoch.
     """
     return promises.records == "may_lose_writes" and promises.store != "postgresql"
-
-
-def unsupported(about: str, promises: Promises) -> UsageError:
-    return UsageError(
-        f"{about} is not supported on {promises.store}", "see coordinator.promises for the supported features"
-    )

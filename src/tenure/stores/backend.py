@@ -142,8 +142,6 @@ class StoreBackend(Backend):
             grace=self.grace.grace_s if found.loss == "noticed" else 0.0,
             poll_interval=found.poll_interval or POLL_INTERVAL_S,
             namespace=self.loop.target.namespace,
-            acquire_all=True,
-            watches=True,
         )
 
     def task(self, about: str, rule: Callable[[Task[T]], Rule[T]], timeout_s: float) -> Task[T]:

@@ -21,8 +21,7 @@ CANDIDATES_MAX: Final = 100
 async def read_name(coordinator: AsyncCoordinator, name: str) -> dict[str, Any]:
     """Return the holders, history, waiting clients and election candidates of one lease name, as JSON data."""
     state = await coordinator.group_state(name, timeout=TIMEOUT_S)
-    can = coordinator.promises
-    history = await coordinator.lease_history(name, timeout=TIMEOUT_S) if can.watches else []
+    history = await coordinator.lease_history(name, timeout=TIMEOUT_S)
     candidates = list(await read_candidates(coordinator, name, TIMEOUT_S))
     candidates.sort(key=lambda each: (not each.leading, each.rank, each.node_id))
     return {

@@ -1,7 +1,7 @@
 "use strict";
 // The page of the Raft group or the store.
 const STORES = { local: "This process", postgresql: "PostgreSQL", mysql: "MySQL", sqlite: "SQLite", mongodb: "MongoDB", dynamodb: "DynamoDB", zookeeper: "ZooKeeper", etcd: "etcd", raft: "Raft group" };
-const FEATURES = { fair_queue: "Waiting in a fair queue", acquire_all: "Acquiring several names at once", watches: "Watches and history", fence_in_transaction: "Fencing in your own transaction" };
+const FEATURES = { fair_queue: "Waiting in a fair queue", fence_in_transaction: "Fencing in your own transaction" };
 const ROLES = { leader: ["Leader", "busy", "play"], follower: ["Follower", "good", "check"], candidate: ["Candidate", "warn", "clock"], joining: ["Joining", "busy", "clock"], leaving: ["Leaving", "calm", "clock"], spare: ["Spare", "calm", "check"] };
 
 const storeName = ({ store }) => STORES[store] ?? store[0].toUpperCase() + store.slice(1);

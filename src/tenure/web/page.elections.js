@@ -126,7 +126,6 @@ async function electionTab(name) {
   const continuous = election.kind !== "elector";
   const history = () => {
     if (lease instanceof Error) return h("div.card", empty("The history cannot be read", lease.message));
-    if (!app.overview.can.watches) return h("div.card", empty("No history", `${storeName(app.overview)} does not keep a lease history.`));
     if (!lease.history.length) return h("div.card", empty("No recent leaders", "The backend only keeps recent lease events."));
     return h("div.card.history", h("div.padded", timeline(lease.history, continuous, !ENDED.includes(election.state))), periodsTable(lease.history, continuous));
   };

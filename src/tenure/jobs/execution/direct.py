@@ -21,7 +21,7 @@ from tenure.runtime.errors import CoordinationError, closed_error
 from tenure.runtime.waiters import while_blocked
 
 T = TypeVar("T")
-Work = Callable[[Runner], Coroutine[Any, Any, T]]
+Attempts = Callable[[Runner], Coroutine[Any, Any, T]]
 
 # How long the caller waits for the handlers of the attempt's log records.
 LOGS_WAIT_S: Final = 2.0
@@ -78,12 +78,12 @@ class IoTask(Generic[T]):
         return self._task.result()
 
 
-async def call(job: Definition, work: Work[T]) -> T:
+async def call(job: Definition, work: Attempts[T]) -> T:
     """Run ``work`` on the I/O thread, and the job's code here. For a blocking job, this never suspends."""
     return _call_blocking(job, work) if job.storage.blocks else await _call_async(job, work)
 
 
-def _call_blocking(job: Definition, work: Work[T]) -> T:
+def _call_blocking(job: Definition, work: Attempts[T]) -> T:
     backend = job.io.backend
     caller = CallingThread()
     backend.loop.check_blocking()
@@ -106,7 +106,7 @@ def _call_blocking(job: Definition, work: Work[T]) -> T:
     return task.result(closed_error(f"job {job.name!r}"))
 
 
-async def _call_async(job: Definition, work: Work[T]) -> T:
+async def _call_async(job: Definition, work: Attempts[T]) -> T:
     loop = asyncio.get_running_loop()
     ended = asyncio.Event()
     runner = Tasks(f"tenure {job.name}", contextvars.copy_context())

@@ -135,24 +135,10 @@ class BackendAccess:
     ) -> list[AnyLease] | None:
         """Acquire leases on all ``names`` or on none. Stop waiting as soon as ``wanted`` returns False.
 
-        If the backend has no atomic ``acquire_all``, the leases are acquired one at a time and held while waiting for
-        the next. All callers must therefore use the same order to avoid deadlocks. This needs an asyncio coordinator.
+        This needs an asyncio coordinator.
         """
-        together = len(names) > 1 and self.backend.promises.acquire_all
-        held: list[AnyLease] = []
-        try:
-            for group in [names] if together else [[name] for name in names]:
-                if not (leases := await self._wait_in_queue(group, lease_time, wait_time, wanted)):
-                    break
-                held += leases
-        finally:
-            for each in held if len(held) < len(names) else ():
-                each._release_soon()
-        return held if len(held) == len(names) else None
-
-    async def _wait_in_queue(
-        self, names: Sequence[str], lease_time: float, wait_time: float, wanted: StillWanted
-    ) -> list[AnyLease]:
+        if not names:
+            return []
         backend, timeout_s = self.coordinator._open("acquire", None)
         spec = arguments.acquire_spec(
             arguments.names(names), lease_time, wait_time, 1, 0.0, True, None, None, backend.node_id
@@ -169,7 +155,7 @@ class BackendAccess:
             if not leases:
                 # This also releases the lease if it was granted at the last moment.
                 backend.loop.post(call.give_up)
-        return leases
+        return leases or None
 
     async def release(self, lease: AnyLease) -> None:
         """Release a lease and ignore errors, because the coordinator retries a failed release in the background."""

@@ -511,8 +511,6 @@ class JobStorage(BackendAccess):
 
     async def lease_ended_at(self, owner: Owner) -> float:
         """Return when a worker's lease ended, or 0 if the backend does not know."""
-        if not self.backend.promises.watches:
-            return 0.0
         periods: list[LeasePeriod] = await settled(self.coordinator.lease_history(owner.name))
         return max((each.until.timestamp() for each in periods if each.token == owner.token and each.until), default=0)
 
