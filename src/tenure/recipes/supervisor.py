@@ -6,9 +6,10 @@ Each key has a ``Leadership`` on an event loop. A blocking function takes a thre
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import inspect
 import json
+import math
+from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Set
 from dataclasses import dataclass, replace
 from functools import partial
@@ -43,6 +44,7 @@ UNSERVED_S: Final = 15.0
 HANDOVER_S: Final = 60.0
 # A refresh lets the event loop do other work after it has started this many keys.
 STARTS_PER_TURN: Final = 1000
+_NO_TURN: Final = "Keys wait too long for their turn. Raise concurrency, shorten the calls, or add processes."
 _OPTIONS: Final = ElectionOptions(lease_time=RENEWED_LEASE_S)
 
 
@@ -87,6 +89,34 @@ class _Delay(NamedTuple):
     reason: str
 
 
+class _Turns:
+    """A semaphore that lets new keys go first, and from which thousands can withdraw at once."""
+
+    def __init__(self, free: float) -> None:
+        self._free = free
+        self.waiting: OrderedDict[asyncio.Future[None], _Delay] = OrderedDict()
+
+    async def run(self, call: Callable[[], Awaitable[None]], delay: _Delay, *, first: bool) -> None:
+        turn = asyncio.get_running_loop().create_future()
+        self.waiting[turn] = delay
+        self.waiting.move_to_end(turn, last=not first)
+        self._admit()
+        try:
+            await turn
+            await call()
+        finally:
+            self.waiting.pop(turn, None)
+            self._free += turn.done() and not turn.cancelled()
+            self._admit()
+
+    def _admit(self) -> None:
+        while self._free and self.waiting:
+            turn, _ = self.waiting.popitem(last=False)
+            if not turn.cancelled():
+                self._free -= 1
+                turn.set_result(None)
+
+
 class _Supervision(ServiceTask):
     """Keeps a ``Leadership`` running for each key of this process.
 
@@ -110,7 +140,7 @@ class _Supervision(ServiceTask):
         self._keys = keys
         self._call = call
         self._role = Role(settings.options, published=False)
-        self._turns = asyncio.Semaphore(settings.concurrency) if settings.concurrency else contextlib.nullcontext()
+        self._turns = _Turns(settings.concurrency or math.inf)
         self._serving: dict[str, Leadership] = {}
         # The keys from the last successful listing. Until the first one, this process serves no keys.
         self._wanted: Set[str] | None = None
@@ -118,10 +148,9 @@ class _Supervision(ServiceTask):
         self._membership: AsyncLease | None = None
         self._share: Set[str] = frozenset()
         self._shared_from: object = None
-        # What is delayed: the listing, keys without their lease, and keys that wait for their turn.
+        # The delays of the listing, and of the keys that do not get their lease.
         self._listing: _Delay | None = None
         self._blocked: dict[str, _Delay] = {}
-        self._queued: dict[str, _Delay] = {}
 
     async def _main(self) -> None:
         refresh_s = pause_s = self._settings.refresh_s
@@ -223,29 +252,27 @@ class _Supervision(ServiceTask):
         """Call the work for one key until the term ends. The work may swallow the cancellation, hence the checks."""
         leadership = self._serving[key]
         pause_s = self._settings.pause_s
+        is_new = True
+
+        async def call() -> None:
+            if leadership.lease is not None:
+                await self._call(key, lease)
+
         try:
             while leadership.lease is not None:
                 try:
-                    await self._call_in_turn(key, leadership)
+                    await self._turns.run(call, self._delay(None, _NO_TURN, pause_s), first=is_new)
                     self._participation.key_cleared(key)
                 except (Exception, asyncio.CancelledError) as error:
                     if leadership.lease is None:
                         raise
                     self._participation.key_failed(key, error, pause_s)
                     self._log_failure(key, pause_s)
+                is_new = False
                 if leadership.lease is not None:
                     await asyncio.sleep(pause_s)
         finally:
-            self._queued.pop(key, None)
             self._participation.key_cleared(key)
-
-    async def _call_in_turn(self, key: str, leadership: Leadership) -> None:
-        reason = "Keys wait too long for their turn. Raise concurrency, shorten the calls, or add processes."
-        self._queued[key] = self._delay(None, reason, self._settings.pause_s)
-        async with self._turns:
-            del self._queued[key]
-            if (lease := leadership.lease) is not None:
-                await self._call(key, lease)
 
     def _delay(self, before: _Delay | None, reason: str, patience_s: float = 0.0) -> _Delay:
         return _Delay(before.problem_at if before else self._clock() + max(UNSERVED_S, patience_s), reason)
@@ -254,7 +281,8 @@ class _Supervision(ServiceTask):
         """Publish the oldest delay that has become a problem."""
         while True:
             await asyncio.sleep(min(self._settings.refresh_s, 1.0))
-            oldest = min(filter(None, [self._listing, *self._blocked.values(), *self._queued.values()]), default=None)
+            delays = [self._listing, *self._blocked.values(), *self._turns.waiting.values()]
+            oldest = min(filter(None, delays), default=None)
             self._participation.warn(oldest.reason if oldest and oldest.problem_at <= self._clock() else "")
 
     def _log_retry(self, error: Exception, in_s: float) -> None:

@@ -10,7 +10,6 @@ import contextvars
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
-from concurrent.futures import Future
 from typing import Any, Final, Generic, TypeVar
 
 from tenure.core.api.lease import AsyncLease
@@ -206,19 +205,21 @@ async def on_thread(
     inner = contextvars.copy_context()
     if lease is not None:
         inner = inner.run(context.under_blocking_lease, lease)
-    done: Future[T] = Future()
+    values: list[T] = []
+    errors: list[BaseException] = []
 
     def call() -> None:
         _thread.callers = inner.get(_callers, ())
         try:
             with exit_forked_child():
-                done.set_result(inner.run(function))
+                values.append(inner.run(function))
         except BaseException as error:
-            done.set_exception(error)
+            errors.append(error)
         del _thread.callers
 
     await run_in_pool(pool or background().latches, call, on_cancel)
-    error = done.exception()
-    if isinstance(error, StopIteration) or not isinstance(error, Exception | None):
-        raise FunctionExited(error) from error
-    return done.result()
+    for error in errors:
+        if isinstance(error, StopIteration) or not isinstance(error, Exception):
+            raise FunctionExited(error) from error
+        raise error
+    return values[0]
