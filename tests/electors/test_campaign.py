@@ -18,10 +18,12 @@ import pytest
 import tenure
 from tenure import ElectionOptions, UsageError
 from tenure.core.limits import LEASE_MAX_MS
-from tenure.core.values import LeasePeriod, Outcome
-from tenure.electors.leadership.campaign import BACKOFF_MAX, backoff
+from tenure.electors.leadership.campaign import backoff
+from tenure.electors.reports.records import ElectionEntry, Handover, Term
+from tenure.electors.reports.status import request_step_down
 from tenure.electors.runs.background import background
 from tenure.runtime import logs
+from tenure.runtime.steps import without_loop
 from tenure.strategic import RandomStrategy, RankedStrategy, WeightedRandomStrategy
 from tenure.testing import FakeCoordinator
 from tests.strategic.support import candidates_of, dead_candidate, standing
@@ -40,16 +42,16 @@ class Election:
         self.coordinator = coordinator
         self._stack = stack
 
-    def latch(self, rank: int, max_leaders: int = 1, **more: Any) -> tenure.LeaderLatch:
-        options = ElectionOptions(lease_time=10, node_id=f"rank{rank}", max_leaders=max_leaders)
-        more = {"preempt_after": AFTER_S, **more}
-        latch = tenure.LeaderLatch(self.coordinator, options, strategy=RankedStrategy(), rank=rank, **more)
+    def latch(self, rank: int, /, max_leaders: int = 1, *, worker: str = "", **more: Any) -> tenure.LeaderLatch:
+        options = ElectionOptions(lease_time=10, node_id=f"rank{rank}{worker}", max_leaders=max_leaders)
+        more = {"preempt_after": AFTER_S, "strategy": RankedStrategy(), "rank": rank, **more}
+        latch = tenure.LeaderLatch(self.coordinator, options, **more)
         return self._stack.enter_context(latch)
 
-    def start(self, rank: int, max_leaders: int = 1, **more: Any) -> tenure.LeaderLatch:
-        latch = self.latch(rank, max_leaders, **more)
+    def start(self, rank: int, /, max_leaders: int = 1, *, worker: str = "", **more: Any) -> tenure.LeaderLatch:
+        latch = self.latch(rank, max_leaders, worker=worker, **more)
         latch.start(NAME)
-        eventually(lambda: f"rank{rank}" in self.candidates(), what="the latch is a candidate")
+        eventually(lambda: f"rank{rank}{worker}" in self.candidates(), what="the latch is a candidate")
         return latch
 
     def candidates(self) -> list[str]:
@@ -196,63 +198,101 @@ def test_restarts_under_one_node_id_do_not_add_up(election: Election) -> None:
     assert election.terms() == ["rank2"]
 
 
-def test_leader_keeps_the_lease_much_longer_after_its_successor_failed(election: Election) -> None:
-    worse = election.start(2, preempt_after=2)
-    assert worse.wait(20)
-    with ThreadPoolExecutor() as pool:
-        failing = pool.submit(election.latch(1).run, NAME, lambda: 1 / 0)
-        election.seconds_until(lambda: not worse.is_leader or len(election.terms()) > 1)
-        assert isinstance(failing.exception(30), ZeroDivisionError)
-    election.seconds_until(lambda: worse.is_leader)
+@pytest.mark.full
+@pytest.mark.shows("M13")
+def test_failing_workers_interrupt_ever_more_rarely_and_lead_after_their_repair(election: Election) -> None:
+    healthy = [election.start(2, worker=worker, preempt_after=2) for worker in (":1", ":2")]
+
+    def token() -> int:
+        return max(lease.token if (lease := each.lease) else 0 for each in healthy)
+
+    def bad_release() -> int:
+        election.seconds_until(token)
+        before = token()
+        with ThreadPoolExecutor() as pool, election.latch(1, worker=":1") as a, election.latch(1, worker=":2") as b:
+            failing = [pool.submit(each.run, NAME, lambda: 1 / 0) for each in (a, b)]
+            eventually(lambda: len(election.candidates()) == 4)
+            waited_s = election.seconds_until(lambda: token() != before)
+            assert all(isinstance(each.exception(30), ZeroDivisionError) for each in failing)
+        return waited_s
+
+    def problems() -> list[str]:
+        return [each.message for each in election.coordinator.problems()]
+
+    assert bad_release() < 20
+    assert 60 <= bad_release() < 120
     repaired = election.start(1)
-    assert election.seconds_until(lambda: repaired.is_leader) >= 2 * BACKOFF_MAX - 5
-
-
-@pytest.mark.parametrize(("worst_slot", "delayed"), [(0, False), (1, True)])
-def test_leader_is_only_more_patient_after_a_failure_in_its_own_slot(
-    election: Election, worst_slot: int, delayed: bool
-) -> None:
-    def hold(node_id: str, slot: int) -> tenure.Lease:
-        lease = election.coordinator.acquire(NAME, max_leaders=2, node_id=node_id)
-        assert lease is not None
-        assert lease.slot == slot
-        return lease
-
-    healthy = hold("healthy", slot=0)
-    hold("displaced", slot=1).release(Outcome.COMPLETED)
-    hold("failing", slot=1).release(Outcome.FAILED)
-    healthy.release(Outcome.COMPLETED)
-    leaders = []
-    for slot in range(2):
-        leaders.append(election.start(3 if slot == worst_slot else 2, max_leaders=2, preempt_after=2))
-        assert leaders[slot].wait(20)
-    election.start(1, max_leaders=2)
-    waited_s = election.seconds_until(lambda: not leaders[worst_slot].is_leader)
-    assert (waited_s > BACKOFF_MAX) == delayed
+    election.pass_time(120)
+    assert token()
+    (problem,) = problems()
+    assert "preferred leader failed when it took over (2 in a row)" in problem
+    election.seconds_until(lambda: repaired.is_leader and not problems(), 60)
 
 
 @pytest.mark.parametrize(
-    ("earlier", "expected"),
+    ("failed_before", "to", "since", "expected"),
     [
-        ("", 0),
-        ("a failed 959, me completed 60", BACKOFF_MAX),
-        ("a failed 960, me completed 60", 0),
-        ("a failed 1, b failed 1", 0),
-        ("me failed 1, a completed 60", 0),
-        ("a expired 39", 2),
-        ("a expired 40", 0),
-        ("a process_ended 1, me completed 60, b expired 39, me completed 30, a completed 1", 4),
-        ("a completed 1, me completed 60, a expired 1", 0),
-        (", ".join(["a expired 1, me completed 1"] * 6), BACKOFF_MAX),
-        ("me completed 60, me completed 30, a completed 1", 4),
+        (3, "me", "", None),
+        (0, "a", "", (1, 2)),
+        (0, "a", "failed 1", (1, 32)),
+        (1, "a", "failed 1, failed 1, failed 1", (2, 64)),
+        (0, "a", "failed 1, planned 30", (1, 31)),
+        (9, "a", "failed 1", (10, 512)),
+        (0, "a", "crashed 969", (1, 2)),
+        (3, "a", "crashed 970", None),
+        (2, "a", "crashed 1, lost 1", (3, 8)),
+        (9, "a", "crashed 1", (10, 32)),
+        (3, "a", "planned 1", None),
+        (3, "a", "planned 970, failed 1", None),
     ],
 )
-def test_backoff_follows_from_the_history(earlier: str, expected: int) -> None:
-    periods = []
-    for node_id, how, held_for in map(str.split, filter(None, earlier.split(","))):
-        ending: Any = ("expired", "") if how == "expired" else ("released", how)
-        periods.append(LeasePeriod(NAME, 0, 1, node_id, None, None, None, float(held_for), True, *ending))
-    assert backoff(periods, "me", 30, 10) == expected
+def test_backoff_follows_from_the_terms_since_the_last_handover(
+    failed_before: int, to: str, since: str, expected: tuple[int, int] | None
+) -> None:
+    """``expected`` has the failures in a row, and the multiple of ``preempt_after`` that is left to wait."""
+    terms = [Term(1, 0, 0, 1, 2, "failed"), Term(50, 1, 0, 1, 2, "failed")]
+    now = 100
+    for token, (end, length) in enumerate(map(str.split, filter(None, since.split(","))), 3):
+        ending: Any = () if end == "crashed" else (now + int(length), end)
+        terms.append(Term(token, 0, 0, now, *ending))
+        now += int(length)
+    entry = ElectionEntry(
+        NAME, "latch", lease_time=10, terms=tuple(terms), handovers=(Handover(2, 0, to, failed_before),)
+    )
+    failed, until = backoff(entry, Term(99, 0, 0, now), "me", AFTER_S)
+    assert ((failed, (until - now) / AFTER_S) if failed else None) == expected
+    assert not backoff(entry, Term(99, 1, 0, now), "me", AFTER_S).failed, "another slot is not affected"
+
+
+@pytest.mark.shows("M13")
+@pytest.mark.parametrize("aside_s", [0, 600])
+@pytest.mark.parametrize("ranked", [True, False])
+def test_step_down_leaves_the_replica_unless_no_other_is_left(election: Election, ranked: bool, aside_s: int) -> None:
+    coordinator = election.coordinator
+    led: list[str] = []
+
+    def start(rank: int, worker: str) -> tenure.LeaderLatch:
+        plain: dict[str, Any] = {} if ranked else {"strategy": None, "rank": 0, "preempt_after": None}
+        latch = election.latch(rank, worker=worker, on_elected=lambda lease: led.append(lease.node_id), **plain)
+        latch.start(NAME)
+        eventually(lambda: led)
+        election.pass_time(3)
+        return latch
+
+    replica = [start(1, ":1"), start(1, ":2")]
+    other = start(2, ":1")
+    without_loop(request_step_down(coordinator, NAME, aside_s=aside_s))
+    election.seconds_until(lambda: other.is_leader)
+    if aside_s:
+        election.pass_time(AFTER_S + 10)
+    eventually(lambda: led == ["rank1:1", "rank2:1"])
+    other.close()
+    election.seconds_until(lambda: any(each.is_leader for each in replica), 100)
+    election.pass_time(10)
+    eventually(lambda: len(led) == 3)
+    if aside_s:
+        other = start(2, ":2")
+        election.seconds_until(lambda: other.is_leader, 100)
 
 
 def test_best_latch_stays_aside_for_the_requested_time(election: Election) -> None:

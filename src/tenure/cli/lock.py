@@ -205,7 +205,7 @@ class Bid:
     def __init__(self, coordinator: AsyncCoordinator, args: argparse.Namespace, preference: Preference) -> None:
         from tenure.electors.leadership.campaign import Campaign
         from tenure.electors.options import ElectionOptions
-        from tenure.electors.reports.presence import UNPUBLISHED, Participation
+        from tenure.electors.reports.presence import UNPUBLISHED
 
         self._args = args
         self._requested = asyncio.Event()
@@ -213,9 +213,7 @@ class Bid:
         self.observer = UNPUBLISHED
         if preference.preempt_after is not None:
             options = ElectionOptions(lease_time=args.lease_time, max_leaders=args.max_leaders)
-            self.observer = Participation(
-                coordinator, args.name, "latch", options, preference.strategy, lambda *_: self._requested.set()
-            )
+            self.observer = self.campaign.publish(options, lambda *_: self._requested.set())
 
     async def acquire(self) -> AsyncLease | None:
         from tenure.core.values import WORKER_VERSION

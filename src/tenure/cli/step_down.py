@@ -24,7 +24,8 @@ POLL_S: Final = 0.2
 DESCRIPTION = """
 Ask the leader of the latch NAME to step down, and print the new leader. The leader notices within
 about two seconds. It stops its work, releases the lease, and becomes a standby. Unlike with 'revoke',
-the lease is renewed until the work has stopped.
+the lease is renewed until the work has stopped. The other workers of its replica leave the lease to
+another replica, if there is one.
 
 A strategy with preempt_after gives the lease back to a preferred leader. Pass --for to prevent that
 during maintenance. A restart of its process ends that time.
@@ -54,7 +55,7 @@ def declare(parser: Parser) -> None:
             Option("--node", "step down only this node id", str, metavar="ID", named="TENURE_STEP_DOWN_NODE"),
             Option(
                 "--for",
-                "seconds for which a latch with a strategy stays out of the election, unless nobody else is left",
+                "seconds for which the leader's replica stays out of the election, unless nobody else is left",
                 seconds(0, ASIDE_MAX_S),
                 0.0,
                 metavar="S",
@@ -82,10 +83,11 @@ def execute(args: argparse.Namespace) -> int:
         old = without_loop(request_step_down(coordinator, args.name, args.slot, vars(args)["for"], node_id=args.node))
         try:
             new = _wait_for_successor(coordinator, args.name, old, args.wait)
-        finally:
+        except BaseException:
             # Otherwise a leader that is frozen now would step down at some unexpected time.
             with contextlib.suppress(CoordinationError):
                 without_loop(withdraw_step_down(coordinator, args.name, old.token))
+            raise
     if args.json:
         emit_json({"name": args.name, "former": plain(old), "leader": plain(new)})
     else:
@@ -94,11 +96,13 @@ def execute(args: argparse.Namespace) -> int:
 
 
 def _wait_for_successor(coordinator: Coordinator, name: str, old: LeaderInfo, wait_s: float) -> LeaderInfo:
+    from tenure.electors.reports.status import has_begun
+
     until = coordinator.monotonic() + wait_s
     while True:
         leaders = coordinator.group_state(name).leaders
         holder = next((each for each in leaders if each.slot == old.slot), None)
-        if holder is not None and holder.token > old.token:
+        if holder is not None and holder.token > old.token and without_loop(has_begun(coordinator, name, holder)):
             if holder.node_id == old.node_id:
                 raise CoordinationError(
                     f"{old.node_id} stepped down, but the same node id leads {name!r} again",
@@ -107,7 +111,7 @@ def _wait_for_successor(coordinator: Coordinator, name: str, old: LeaderInfo, wa
             return holder
         if coordinator.monotonic() < until:
             time.sleep(POLL_S)
-        elif holder is None:
+        elif holder is None or holder.token > old.token:
             raise CoordinationError(
                 f"{old.node_id} stepped down, but nobody has taken over {name!r} within {wait_s:g} s",
                 f"see 'tenure elections {name}'",

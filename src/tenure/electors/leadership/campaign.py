@@ -6,21 +6,26 @@ a better candidate later. Cooperative preemption follows Kubernetes' coordinated
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+import contextlib
+from collections.abc import Callable, Mapping, Set
 from dataclasses import dataclass
-from itertools import takewhile
-from typing import Any, Final
+from itertools import pairwise
+from typing import Any, Final, NamedTuple
 
 from tenure.core import arguments
 from tenure.core.api.coordinator import AsyncBaseCoordinator
 from tenure.core.api.lease import AsyncLease
 from tenure.core.limits import LEASE_MAX_MS
 from tenure.core.pause import TimedPause
-from tenure.core.values import WORKER_VERSION, LeasePeriod
+from tenure.core.values import WORKER_VERSION, Outcome
 from tenure.electors.candidates.candidacy import TTL_S, Candidacy
 from tenure.electors.candidates.ranking import is_random, is_standby, preemption_in, ranking
 from tenure.electors.candidates.roster import read_candidates
 from tenure.electors.candidates.values import CandidateInfo, Strategy, checked, checked_strategy
+from tenure.electors.options import ElectionOptions
+from tenure.electors.reports.presence import Participation
+from tenure.electors.reports.records import ElectionEntry, Handover, Term
+from tenure.electors.reports.status import read_entry
 from tenure.runtime import logs
 from tenure.runtime.errors import Indeterminate, Unavailable, UsageError
 
@@ -29,8 +34,11 @@ log = logs.Logger(__name__)
 # The shortest interval between two reads of the candidates, and the shortest lifetime of a registration.
 POLL_S: Final = 0.5
 TTL_MIN_S: Final = 3.0
-# After a preemption that went wrong, a leader keeps the lease for up to this many times ``preempt_after``.
-BACKOFF_MAX: Final = 32
+# These are multiples of ``preempt_after``. A handover has succeeded once a leader has lasted for ``PROBATION``.
+PROBATION: Final = 32
+BACKOFF_AFTER_CRASH: Final = 2
+BACKOFF_AFTER_ERROR: Final = 32
+DOUBLINGS_MAX: Final = 4
 # A latch that stands aside fills in after it has seen a free slot in this many consecutive polls.
 VACANT_POLLS: Final = 10
 RETRY_S: Final = 3.0
@@ -76,51 +84,35 @@ class Preference:
         return CandidateInfo(node_id, self.weight, self.rank, metadata)
 
 
-def backoff(earlier: Sequence[LeasePeriod], node_id: str, unit_s: float, lease_s: float) -> int:
-    """Return for how many times ``unit_s`` a leader keeps its lease in any case, which is 0 unless a handover failed.
+class Backoff(NamedTuple):
+    """After ``failed`` failed handovers in a row, nobody in the slot gives way before the time ``until``."""
 
-    Args:
-        earlier: the periods before its own in the same slot, newest first.
+    failed: int = 0
+    until: float = 0.0
+
+
+def backoff(election: ElectionEntry, own: Term, node_id: str, unit_s: float) -> Backoff:
+    """Judge the last handover in the slot of the term ``own``. Times are on the backend's clock.
+
+    It failed if the better candidate did not take the lease, or if a leader has crashed or raised since and none has
+    lasted. Each failure in a row doubles the wait, as in Kubernetes' CrashLoopBackOff. The count belongs to the slot,
+    so it does not matter how many processes take turns on either side.
     """
-    window_s = BACKOFF_MAX * unit_s
-
-    def went_wrong(period: LeasePeriod) -> bool:
-        died = period.end == "expired" or period.reason == "process_ended"
-        return died and period.held_for is not None and period.held_for < unit_s + lease_s
-
-    if not earlier:
-        return 0
-    last = earlier[0]
-    if last.reason == "failed":
-        # If the period before it failed too, as under a bad release, then no working leader was displaced.
-        displaced = len(earlier) > 1 and earlier[1].end == "released" and earlier[1].reason != "failed"
-        is_brief = last.held_for is not None and last.held_for < window_s
-        return BACKOFF_MAX if displaced and is_brief and last.node_id != node_id else 0
-    if last.node_id == node_id and last.end == "released":
-        # The candidate to which this leader gave way did not take the lease.
-        strikes = len(list(takewhile(lambda period: period.node_id == node_id, earlier)))
-    else:
-        # Between two crashes of a loop there is one period of the leader that took the lease back.
-        strikes = len(list(takewhile(went_wrong, earlier[::2])))
-    return min(1 << strikes, BACKOFF_MAX) if strikes else 0
-
-
-@dataclass(slots=True)
-class _Aside:
-    """An operator's request to stay out of the election ``until`` a time.
-
-    Attributes:
-        offered: the registrations that have had their chance to take the lease, by node id and time.
-    """
-
-    until: float
-    offered: set[tuple[str, float]] | None = None
-
-    def offer(self, standbys: Iterable[CandidateInfo]) -> bool:
-        """Note that these standbys get a chance, and return whether it is the first for any of them."""
-        before = self.offered or set()
-        self.offered = before | {(info.node_id, info.registered_at) for info in standbys}
-        return self.offered != before
+    handover = next((each for each in election.handovers if each.slot == own.slot), None)
+    if handover is None:
+        return Backoff()
+    since = [each for each in election.terms if each.slot == own.slot and handover.token < each.token < own.token]
+    # A leader that crashed has not reported its end.
+    since = [each._replace(ended=each.ended or after.began) for each, after in pairwise([*since, own])]
+    if any(each.ended - each.began >= PROBATION * unit_s + election.lease_time for each in since):
+        return Backoff()
+    unplanned = [each for each in since if each.end != "planned"]
+    if not unplanned and (since or node_id == handover.to):
+        return Backoff()
+    # A crash may have been an accident, but a function that raises will probably do so again.
+    units = BACKOFF_AFTER_ERROR if any(each.end == "failed" for each in since) else BACKOFF_AFTER_CRASH
+    failed_at = unplanned[-1].ended if unplanned else own.began
+    return Backoff(handover.failed + 1, failed_at + unit_s * (units << min(handover.failed, DOUBLINGS_MAX)))
 
 
 class Campaign:
@@ -130,28 +122,42 @@ class Campaign:
         self._coordinator = coordinator
         self._name = name
         self._preference = preference
+        self._participation: Participation | None = None
         self._candidacy: Candidacy | None = None
         self._node_id: str | None = None
         self._max_leaders = 1
-        self._aside: _Aside | None = None
+        self._aside_until: float | None = None
+        # While this process stands aside, the candidates that have left a free slot to it.
+        self._idle_standbys: Set[object] = frozenset()
 
-    def _clock(self) -> float:
-        return self._coordinator.blocking.monotonic()
+    def publish(self, options: ElectionOptions, on_step_down: Callable[[int, float], object]) -> Participation:
+        """List this process in the election. The caller reports its terms. See ``Participation``."""
+        preference = self._preference
+        standing = (preference.rank, preference.weight)
+        self._participation = Participation(
+            self._coordinator, self._name, "latch", options, preference.strategy, on_step_down, standing
+        )
+        return self._participation
 
     async def acquire(self, request: Mapping[str, Any]) -> AsyncLease | None:
         """Wait for the lease. ``request`` holds the keyword arguments of ``Coordinator.acquire``."""
-        strategy = self._preference.strategy
-        if strategy is None:
-            return await self._coordinator.acquire(self._name, **request)
         self._max_leaders = request["max_leaders"]
-        if self._candidacy is None:
-            # Wait out an outage, or the forming of a Raft group, as the request for the lease does.
-            timeout_s = min(request["wait_time"] + self._coordinator._backend.timeout_s, arguments.TIMEOUT_MAX_S)
-            if self._aside is not None:
-                await self._wait_aside(self._aside, timeout_s)
-            self._candidacy = self._new_candidacy(request, strategy)
-        lease: AsyncLease | None = await self._candidacy.acquire(request)
-        return lease
+        while True:
+            if self._aside_until is not None:
+                lease = await self._wait_aside(self._aside_until, request)
+                if self._aside_until is not None:
+                    return lease
+            if (candidacy := self._stand(request)) is None:
+                lease = await self._coordinator.acquire(self._name, **request)
+            else:
+                lease = await candidacy.acquire(request)
+            if lease is None or not await self._declines(lease):
+                return lease
+
+    def _stand(self, request: Mapping[str, Any]) -> Candidacy | None:
+        if self._candidacy is None and self._preference.strategy is not None:
+            self._candidacy = self._new_candidacy(request, self._preference.strategy)
+        return self._candidacy
 
     def _new_candidacy(self, request: Mapping[str, Any], strategy: Strategy) -> Candidacy:
         self._node_id = node_id = self._node_id or request["node_id"] or self._coordinator.node_id
@@ -168,55 +174,97 @@ class Campaign:
             self._candidacy.close()
             self._candidacy = None
 
+    def _clock(self) -> float:
+        return self._coordinator.blocking.monotonic()
+
+    async def _sleep_until(self, until: float) -> None:
+        backend = self._coordinator._backend
+        await backend.run_async(TimedPause(backend.loop, until))
+
+    # Standing aside at an operator's request.
+
     def stand_aside(self, seconds: float) -> None:
         """Withdraw until ``seconds`` have passed and there is a successor.
 
         If nobody takes a free slot meanwhile, this process fills in until a new standby appears.
         """
         self.withdraw()
-        self._aside = _Aside(self._clock() + seconds)
+        # Without a strategy, the back of the queue is enough to let the others go first.
+        if seconds or self._preference.strategy is not None:
+            self._aside_until = self._clock() + seconds
 
-    async def _wait_aside(self, aside: _Aside, timeout_s: float) -> None:
-        if aside.offered is None:
-            aside.offer(await read_candidates(self._coordinator, self._name, timeout=timeout_s))
-        elif not self._filling_in():
-            return
+    async def _declines(self, lease: AsyncLease) -> bool:
+        """Release a new lease if another worker of this replica has been asked to step down."""
+        if self._participation is None:
+            return False
+        try:
+            if (aside_s := await self._participation.asked_aside(self._coordinator, lease)) is None:
+                return False
+        except BaseException:
+            lease._release_soon(Outcome.NOT_STARTED)
+            raise
+        self.stand_aside(aside_s)
+        await lease.release(Outcome.NOT_STARTED)
+        return True
+
+    async def _wait_aside(self, until: float, request: Mapping[str, Any]) -> AsyncLease | None:
+        """Wait until this process no longer stands aside, or has a lease to fill in with, or ``wait_time`` is over."""
+        self.withdraw()
+        deadline = self._clock() + request["wait_time"]
         vacant_polls = 0
-        while vacant_polls < VACANT_POLLS:
-            polled_at = self._clock()
-            state = await self._coordinator.group_state(self._name, consistent=True, timeout=timeout_s)
-            is_full = state.active_count >= self._max_leaders
-            if is_full and self._clock() >= aside.until:
-                return
-            vacant_polls = 0 if is_full else vacant_polls + 1
+        while (polled_at := self._clock()) < deadline:
+            with contextlib.suppress(Unavailable, Indeterminate):
+                state = await self._coordinator.group_state(self._name, consistent=True)
+                vacant_polls = 0 if state.active_count >= self._max_leaders else vacant_polls + 1
+                if not vacant_polls and polled_at >= until:
+                    self._aside_until = None
+                    break
+                if vacant_polls == 1 and self._preference.strategy is not None:
+                    self._idle_standbys = await self._standbys(self._preference.strategy)
+                if vacant_polls > VACANT_POLLS:
+                    at_once = {**request, "wait_time": 0, "node_id": self._node_id or request["node_id"]}
+                    if lease := await self._coordinator.acquire(self._name, **at_once):
+                        self._stand(request)
+                        return lease
             await self._sleep_until(polled_at + POLL_S)
+        return None
 
-    async def _sleep_until(self, until: float) -> None:
-        backend = self._coordinator._backend
-        await backend.run_async(TimedPause(backend.loop, until))
+    async def _standbys(self, strategy: Strategy) -> Set[object]:
+        ranked = ranking(strategy, await read_candidates(self._coordinator, self._name))
+        return {(info.node_id, info.registered_at) for info, _ in ranked if is_standby(info)}
+
+    async def _is_relieved(self) -> bool:
+        """Return whether a standby has appeared that has not had its chance yet."""
+        if self._preference.strategy is None:
+            return bool((await self._coordinator.group_state(self._name)).waiters)
+        return not await self._standbys(self._preference.strategy) <= self._idle_standbys
+
+    # Giving way.
 
     async def preempted(self, lease: AsyncLease) -> bool:
-        """Wait until ``lease`` should be given up for another candidate. Returns False if that will never be so."""
-        if (strategy := self._preference.strategy) is None:
-            return False
+        """Wait until ``lease`` should be given up for another process. Returns False if that will never be so."""
         after_s = self._preference.preempt_after_s
+        if after_s is None and self._aside_until is None:
+            return False
         granted_at = polled_at = lease._state.renewed_at
-        pause_s: float | None = POLL_S if self._filling_in() else after_s
+        fills_in_until = self._aside_until
+        pause_s = after_s if fills_in_until is None else POLL_S
         while pause_s is not None:
             try:
                 await self._sleep_until(polled_at + max(POLL_S, pause_s))
                 polled_at = self._clock()
-                if aside := self._filling_in():
-                    ranked = ranking(strategy, await read_candidates(self._coordinator, self._name))
-                    if aside.offer(info for info, _ in ranked if is_standby(info)):
+                if fills_in_until is not None:
+                    if self._candidacy is not None:
+                        await self._candidacy.register()
+                    if polled_at >= fills_in_until:
+                        fills_in_until = self._aside_until = None
+                    elif await self._is_relieved():
                         self.withdraw()
                         return True
                 elif after_s is None:
                     return False
                 else:
-                    pause_s = await self._preemption_in(strategy, lease, after_s, polled_at - granted_at)
-                    if pause_s is None:
-                        return True
+                    pause_s = await self._preemption_in(lease, after_s, granted_at)
             except Exception as error:
                 if lease.lost.is_set() or self._coordinator._backend.loop.closing:
                     return False
@@ -224,21 +272,29 @@ class Campaign:
                 if not isinstance(error, (Unavailable, Indeterminate)):
                     log.exception("latch.strategy_failed name=%s", self._name)
                 pause_s = RETRY_S
-        return False
+        return True
 
-    def _filling_in(self) -> _Aside | None:
-        return self._aside if self._aside is not None and self._clock() < self._aside.until else None
-
-    async def _preemption_in(self, strategy: Strategy, lease: AsyncLease, after_s: float, led_s: float) -> float | None:
-        """Like ``preemption_in``, but also apply the backoff."""
+    async def _preemption_in(self, lease: AsyncLease, after_s: float, granted_at: float) -> float | None:
+        """Like ``preemption_in``, but also apply the backoff, and publish the handover or why it is delayed."""
+        strategy = self._preference.strategy
+        assert strategy is not None
+        assert self._participation is not None
         view = await read_candidates(self._coordinator, self._name)
         if (pause_s := preemption_in(strategy, view, lease.node_id, self._max_leaders, after_s)) is not None:
+            self._participation.warn("")
             return pause_s
-        # The backoff comes from the history, so that it also applies to a process that has just been restarted.
-        history = await self._coordinator.lease_history(self._name)
-        earlier = [each for each in history if each.slot == lease.slot and each.token < lease.token]
-        unit_s = max(after_s, 1.0)
-        if (left_s := backoff(earlier, lease.node_id, unit_s, lease.lease_time) * unit_s - led_s) <= 0:
+        better = next(info.node_id for info, _ in ranking(strategy, view) if is_standby(info))
+        election, now = await read_entry(self._coordinator, self._name)
+        own = Term(lease.token, lease.slot, 0.0, now - (self._clock() - granted_at))
+        failed, until = backoff(election, own, lease.node_id, unit_s := max(after_s, 1.0))
+        if until <= now:
+            self._participation.gave_way(Handover(lease.token, lease.slot, better, failed))
             return None
-        log.warning("latch.preemption_delayed name=%s for_s=%.0f", self._name, left_s)
-        return left_s
+        log.warning("latch.preemption_delayed name=%s for_s=%.0f", self._name, until - now)
+        # One crash is no problem yet.
+        if failed > 1 or until - now > BACKOFF_AFTER_CRASH * unit_s:
+            self._participation.warn(
+                f"The preferred leader failed when it took over ({failed} in a row), so {better} has to wait for "
+                f"{until - own.began:.0f} s. After a repair, run 'tenure step-down {self._name}'."
+            )
+        return min(until - now, PROBATION * unit_s)

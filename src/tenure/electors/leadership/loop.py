@@ -26,7 +26,7 @@ from tenure.electors.leadership.campaign import Campaign, Preference
 from tenure.electors.leadership.service import FunctionExited, ServiceTask
 from tenure.electors.observers import Listeners
 from tenure.electors.options import ElectionOptions, acquire_arguments
-from tenure.electors.reports.presence import UNPUBLISHED, Participation
+from tenure.electors.reports.presence import UNPUBLISHED
 from tenure.electors.runs.cancellation import call_loop, hide_task, release_and_wait, release_in_background, until_done
 from tenure.electors.runs.run import ElectorRun
 from tenure.runtime import logs
@@ -158,9 +158,7 @@ class Leadership(ServiceTask):
     async def _main(self) -> None:
         role = self._role
         if role.published:
-            self._observer = Participation(
-                self._coordinator, self.name, "latch", role.options, role.preference.strategy, self.step_down
-            )
+            self._observer = self._campaign.publish(role.options, self.step_down)
         try:
             while self.state is not LeadershipState.ENDED:
                 match self.state, self._term:

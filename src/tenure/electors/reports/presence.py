@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import weakref
+import zlib
 from collections.abc import Callable, Coroutine
 from functools import partial
 from itertools import chain
@@ -25,9 +26,9 @@ from tenure.core.values import Outcome
 from tenure.electors.context import AnyLease
 from tenure.electors.options import ElectionOptions
 from tenure.electors.reports import records as reports
-from tenure.electors.reports.records import ElectionEntry, Failures, Heading, Kind, Term, TermEnd
+from tenure.electors.reports.records import ElectionEntry, Failures, Handover, Heading, Kind, Term, TermEnd
 from tenure.runtime import logs
-from tenure.runtime.env import Timer
+from tenure.runtime.env import Timer, default_node_id
 from tenure.runtime.errors import CoordinationError, VersionConflictError
 
 log = logs.Logger(__name__)
@@ -41,6 +42,8 @@ RETRY_S: Final = 2.0
 # How long a closing coordinator waits for the backend to accept the last write. A known outage skips it.
 LAST_WRITE_S: Final = 0.3
 STEP_DOWN_POLL_S: Final = 2.0
+# For this long after a request to step down, the leader's replica leaves the lease to others in any case.
+SUCCESSION_S: Final = 60.0
 TIDY_EVERY_S: Final = 600.0
 TIDY_REPORTS_MAX: Final = 8
 # Smaller changes of the difference to the backend's clock are ignored, so that an event keeps its published time.
@@ -77,6 +80,7 @@ class _Seat:
             max_leaders=described.max_leaders,
             lease_time=described.lease_time,
             strategy=described.strategy,
+            replica=described.replica,
         )
 
     def leave(self, now: float, orderly: bool) -> None:
@@ -108,6 +112,9 @@ class _Seat:
 
     def block(self, now: float, message: str) -> None:
         self.update(obstacle=message)
+
+    def give_way(self, now: float, handover: Handover) -> None:
+        self.update(handovers=reports.latest_handovers([*self.entry.handovers, handover]))
 
     def warn(self, now: float, message: str) -> None:
         self.update(warning=message, warned=self.entry.warned if self.entry.warning else now)
@@ -367,7 +374,7 @@ class Presence:
         with contextlib.suppress(CoordinationError):
             for each in reports.step_downs_in(await requests.read_record(reports.STEP_DOWNS)):
                 if on_step_down := self._leading.pop((each.name, each.token), None):
-                    log.info("election.step_down name=%s token=%d aside_s=%g", *each)
+                    log.info("election.step_down name=%s token=%d aside_s=%g", each.name, each.token, each.aside_s)
                     # The leader's event loop may have been closed.
                     with contextlib.suppress(RuntimeError):
                         on_step_down(each.aside_s)
@@ -384,6 +391,16 @@ def _presence_behind(lease: AnyLease) -> Presence | None:
     # The lease of a test double has no backend.
     backend = getattr(lease, "_backend", None)
     return _presence_of(backend) if isinstance(backend, Backend) else None
+
+
+def _replica(node_id: str, standing: object) -> str:
+    """Return a label that the workers of one replica share: they have the same host, rank and weight.
+
+    A node id of the form ``name:number``, like the default, must also agree up to that number.
+    """
+    stem, _, number = node_id.rpartition(":")
+    host = default_node_id().rpartition(":")[0]
+    return f"{zlib.crc32(repr((host, stem if number.isdigit() else '', standing)).encode()):x}"
 
 
 def _strategy_name(strategy: object) -> str:
@@ -464,6 +481,7 @@ class Participation(RunObserver):
     Args:
         on_step_down: called on the current event loop, at most once for each lease, with its token and the seconds to
             stand aside.
+        standing: how the strategy sees this participant. See ``_replica``.
     """
 
     def __init__(
@@ -474,6 +492,7 @@ class Participation(RunObserver):
         options: ElectionOptions,
         strategy: object = None,
         on_step_down: Callable[[int, float], object] | None = None,
+        standing: object = None,
     ) -> None:
         self._on_step_down: Callable[[int, float], object] | None = None
         if on_step_down is not None:
@@ -481,19 +500,23 @@ class Participation(RunObserver):
             self._on_step_down = lambda token, aside_s: call_soon(on_step_down, token, aside_s)
         self._orderly = True
         self._warning = ""
+        self._last_token = 0
         self._failing_keys: set[str] = set()
         self._presence: Presence | None = None
         # Whatever is wrong with the coordinator, the participant's own next call reports it.
         with contextlib.suppress(Exception):
             if issubclass(type(backend := coordinator._backend), Backend):
+                node_id = options.node_id if isinstance(options.node_id, str) else coordinator.node_id
                 self._described = ElectionEntry(
                     name,
                     kind,
-                    options.node_id if isinstance(options.node_id, str) else coordinator.node_id,
+                    node_id,
                     max_leaders=options.max_leaders,
                     lease_time=arguments.lease_ms(options.lease_time) / 1000,
                     strategy=_strategy_name(strategy),
+                    replica=_replica(node_id, standing),
                 )
+                self._joined_at = backend.loop.clock()
                 self._presence = _presence_of(backend)
                 self._change(_Seat.join, self._described)
 
@@ -504,7 +527,7 @@ class Participation(RunObserver):
     def elected(self, lease: AnyLease) -> None:
         if (presence := self._presence) is None:
             return
-        token = lease.token
+        token = self._last_token = lease.token
         on_step_down = self._on_step_down
         self._orderly = True
         self._change(_Seat.begin_term, token, lease.slot, lease.node_id, lease._state.choice)
@@ -518,6 +541,7 @@ class Participation(RunObserver):
         if not self._orderly and error is not None:
             self.raised(error)
         end = "failed" if not self._orderly else "lost" if outcome is Outcome.LOST else "planned"
+        self.warn("")
         self._change(_Seat.end_term, lease.token, end)
         presence.post(presence.unwatch, lease.name, lease.token)
 
@@ -526,6 +550,30 @@ class Participation(RunObserver):
 
     def blocked(self, error: BaseException) -> None:
         self._change(_Seat.block, error_message(error))
+
+    async def asked_aside(self, coordinator: AnyCoordinator, lease: AnyLease) -> float | None:
+        """Return for how many seconds to stand aside instead of using a new lease, or None to use it.
+
+        Only leaders poll for requests to step down, so this is how the other workers of a replica learn of them. A
+        request counts once, and not for a participant that joined later.
+        """
+        if (presence := self._presence) is None:
+            return None
+        with contextlib.suppress(CoordinationError):
+            requests = coordinator._requests("acquire")
+            found = reports.step_downs_in(await requests.read_record(reports.STEP_DOWNS))
+            found = [each for each in found if each.name == lease.name]
+            for each in reversed(found):
+                if each.replica == self._described.replica and each.token > self._last_token:
+                    age_s = await reports.backend_time(requests) - each.at
+                    counts_s = max(each.aside_s, SUCCESSION_S if each is found[-1] else 0.0)
+                    if age_s <= min(counts_s, presence.loop.clock() - self._joined_at + OFFSET_TOLERANCE_S):
+                        self._last_token = lease.token
+                        return max(0.0, each.aside_s - age_s)
+        return None
+
+    def gave_way(self, handover: Handover) -> None:
+        self._change(_Seat.give_way, handover)
 
     def warn(self, message: str) -> None:
         """Publish a problem that only this participant can see, or its end if ``message`` is empty."""

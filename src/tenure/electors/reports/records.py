@@ -68,6 +68,15 @@ class Term(NamedTuple):
     end: TermEnd = ""
 
 
+class Handover(NamedTuple):
+    """A preemption: the holder of ``token`` gave way to the node ``to``, after ``failed`` failed ones in a row."""
+
+    token: int
+    slot: int
+    to: str
+    failed: int = 0
+
+
 class Failures(NamedTuple):
     """A series of consecutive failures: how many, the ``times`` of the latest few, and the last one's details."""
 
@@ -98,6 +107,8 @@ class ElectionEntry(NamedTuple):
         obstacle: the error that keeps a participant from asking for the lease.
         forgotten: an operator has discarded everything up to this time.
         warning, warned: a problem that only this participant can see, and since when.
+        handovers: the latest one of each slot.
+        replica: a label that the workers of one replica share.
     """
 
     name: str
@@ -119,6 +130,8 @@ class ElectionEntry(NamedTuple):
     forgotten: float = 0.0
     warning: str = ""
     warned: float = 0.0
+    handovers: tuple[Handover, ...] = ()
+    replica: str = ""
 
 
 class Heading(NamedTuple):
@@ -136,11 +149,17 @@ class Heading(NamedTuple):
 
 
 class StepDown(NamedTuple):
-    """A request to the holder of one lease. Tokens are never reused, so it cannot affect a later leader."""
+    """A request to the holder of one lease. Tokens are never reused, so it cannot affect a later leader.
+
+    Attributes:
+        replica: the other workers with this label stand aside too, counting from the time ``at``.
+    """
 
     name: str
     token: int
     aside_s: float
+    replica: str = ""
+    at: float = 0.0
 
 
 _ENTRY: Final = Codec(ElectionEntry, check_types=True)
@@ -171,12 +190,17 @@ class ElectionReport(NamedTuple):
     def is_over(self, now: float) -> bool:
         return self.heading.ended or now - self.heading.at > SILENT_S
 
-    def entries(self, now: float) -> Iterator[ElectionEntry]:
-        """Yield the readable entries. The participants of a process that has fallen silent count as dead."""
+    def entries(self, now: float, name: str = "") -> Iterator[ElectionEntry]:
+        """Yield the readable entries. The participants of a process that has fallen silent count as dead.
+
+        With ``name``, most entries of other elections are skipped without being decoded.
+        """
         at = self.heading.at
         over = self.is_over(now)
         with contextlib.suppress(zlib.error, *MALFORMED):
             for line in zlib.decompressobj().decompress(self.body, _BODY_MAX_BYTES).splitlines():
+                if name.encode() not in line:
+                    continue
                 entry: ElectionEntry = _ENTRY.load(json.loads(line))
                 if entry.failures is not None and not entry.failures.times:
                     continue
@@ -264,7 +288,12 @@ def merged(entries: Iterable[ElectionEntry]) -> ElectionEntry:
         failures=_merged_failures([each.failures for each in known if each.failures], worked),
         worked=worked,
         forgotten=forgotten,
+        handovers=latest_handovers(handover for each in known for handover in each.handovers),
     )
+
+
+def latest_handovers(handovers: Iterable[Handover]) -> tuple[Handover, ...]:
+    return tuple({each.slot: each for each in sorted(handovers)}.values())
 
 
 def _has_ended(term: Term) -> bool:

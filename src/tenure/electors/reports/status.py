@@ -128,14 +128,20 @@ async def read_chosen(
     return [_status(each, held(each.entry), now) for each in chosen], now
 
 
-async def _read_reports(requests: Requests) -> tuple[dict[str, _Election], float]:
+async def read_entry(coordinator: AnyCoordinator, name: str) -> tuple[ElectionEntry, float]:
+    """Return what all processes have reported about one latch, and the time on the backend's clock."""
+    elections, now = await _read_reports(coordinator._requests("elections"), name)
+    return elections[name].entry if name in elections else ElectionEntry(name, "latch"), now
+
+
+async def _read_reports(requests: Requests, only: str = "") -> tuple[dict[str, _Election], float]:
     found = await reports.list_reports(requests)
     # Read the past last, because a report is added to it before being deleted.
     past = await requests.read_record(reports.PAST)
     now = await reports.backend_time(requests)
     by_name: dict[str, list[tuple[ElectionEntry, Heading]]] = defaultdict(list)
     for report in filter(None, [*found, ElectionReport.of(reports.PAST, past) if past else None]):
-        for entry in report.entries(now):
+        for entry in report.entries(now, only):
             by_name[entry.name].append((entry, report.heading))
     elections = {}
     for name, parts in by_name.items():
@@ -250,7 +256,7 @@ async def request_step_down(
 
     Args:
         slot, node_id: select one of several leaders.
-        aside_s: for how many seconds a latch with a strategy stays out of the election.
+        aside_s: for how many seconds the leader's replica stays out of the election.
 
     Raises:
         UsageError: an argument is invalid, or it does not select one leader.
@@ -260,23 +266,28 @@ async def request_step_down(
     arguments.slot(slot)
     aside_ms = arguments.duration_ms(aside_s, "aside_s", 0, ASIDE_MAX_S * 1000)
     requests = coordinator._requests("elections")
-    elections, _ = await _read_reports(requests)
+    elections, now = await _read_reports(requests, name)
     group = await requests.state(name.encode())
     election = elections.get(name)
     if election is not None and election.entry.kind == "supervisor":
         raise ElectionRefused(f"{name!r} is a supervisor, not a latch", "to move its keys, close it in that process")
     leader = _selected(name, group.leaders, slot, node_id)
     participants = election.participants() if election else Counter()
-    if leader.node_id not in participants:
+    if election is None or leader.node_id not in participants:
         raise ElectionRefused(
             f"{leader.node_id} holds {name!r}, but not with a running latch, so it cannot step down",
             "wait for its lease to end, or revoke it",
         )
-    if not group.waiters and not participants - Counter(each.node_id for each in group.leaders):
+    standbys = participants - Counter(each.node_id for each in group.leaders)
+    if not group.waiters and not standbys:
         raise ElectionRefused(
             f"{name!r} has no standby that could take over from {leader.node_id}", "start another participant first"
         )
-    await _replace_request(requests, name, leader.token, [StepDown(name, leader.token, aside_ms / 1000)])
+    replicas = {each.node_id: each.replica for each, _ in election.running}
+    replica = replicas[leader.node_id]
+    can_leave = any(replicas[each] != replica for each in standbys)
+    request = StepDown(name, leader.token, aside_ms / 1000, replica if can_leave else "", now)
+    await _replace_request(requests, name, leader.token, [request])
     return leader
 
 
@@ -289,6 +300,14 @@ def _selected(name: str, leaders: Sequence[LeaderInfo], slot: int | None, node_i
         problem = f"{name!r} has {len(matching)} leaders" if matching else f"{name!r} has no such leader"
         raise UsageError(problem, f"choose one by its slot or node: {listed}")
     return matching[0]
+
+
+async def has_begun(coordinator: AnyCoordinator, name: str, holder: LeaderInfo) -> bool:
+    """Return False for a latch that has not reported this term, and may still leave the lease to another replica."""
+    elections, _ = await _read_reports(coordinator._requests("elections"), name)
+    if name not in elections or holder.node_id not in elections[name].participants():
+        return True
+    return any(term.token == holder.token for term in elections[name].entry.terms)
 
 
 async def withdraw_step_down(coordinator: AnyCoordinator, name: str, token: int) -> None:
