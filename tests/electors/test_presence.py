@@ -27,7 +27,7 @@ from tenure.testing import FakeCoordinator, eventually
 from tests.electors.support_presence import WITHIN_S, Fleet, elections
 from tests.electors.support_presence import fleet as fleet
 
-CALLS = ("acquire", "release", "state", "leases", "read_record", "write_record", "records", "status", "ready")
+CALLS = ("acquire", "release", "state", "leases", "read_record", "write_record", "records", "ready")
 
 
 def count_calls(coordinator: tenure.Coordinator) -> Counter[str]:
