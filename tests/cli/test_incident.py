@@ -13,7 +13,8 @@ import pytest
 import tenure
 from tenure.cli import main
 from tenure.cli.job_runs import aware_time
-from tests.jobs.support_jobs import stepping
+from tests.jobs.support_jobs import crash, kill, states, stepping
+from tests.support import eventually
 from tests.support.losses import open_incident
 
 pytestmark = [pytest.mark.quick, pytest.mark.shows("K13")]
@@ -89,3 +90,16 @@ def test_restore_that_tenure_could_not_see_is_declared(store: tenure.Coordinator
     run("incident --restored-to 2020-01-01T02:00:00Z --yes")
     assert job.run("a").state == "in_doubt"
     assert "never, or after " in run("jobs show job a")
+
+
+@pytest.mark.shows("M19")
+def test_affected_jobs_are_listed_and_their_doubts_resolved_at_once(store: tenure.Coordinator, run: Command) -> None:
+    crash(stepping(store, kill), "killed")
+    (job := stepping(store, str)).submit_many([("a",), ("b",)])
+    answer = "incident --restored-to 2020-01-01T02:00:00Z"
+    assert "job: steps without a valid key are looked up or in doubt in up to 3 open runs" in run(answer, 2)
+    run(f"{answer} --yes")
+    eventually(lambda: {job.run(id).state for id in ("a", "b", "killed")} == {"in_doubt"}, 30)
+    assert "2 calls and those of all later steps" in run("jobs resolve job --incident --not-done", 2)
+    run("jobs resolve job --incident --not-done --yes")
+    assert states(store) == {"a": "ready", "b": "ready", "killed": "in_doubt"}

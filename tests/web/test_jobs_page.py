@@ -11,11 +11,12 @@ import pytest
 
 import tenure
 import tenure.types
-from tenure.jobs.model.records import Cursor, Duplicate, Intent, Registration
+from tenure.jobs.model.records import Cursor, Duplicate, Intent, Registration, Skip
 from tenure.jobs.storage import JobStorage
 from tenure.runtime.steps import without_loop
+from tests.jobs.support_jobs import pages, states
 from tests.support import eventually
-from tests.support.losses import open_incident
+from tests.support.losses import declare_restore, open_incident
 from tests.web.support import ADMIN, VIEWER, serving
 from tests.web.support_browser import Browser
 from tests.web.support_shop import shop, timed
@@ -188,6 +189,7 @@ def test_admin_answers_an_incident_and_dismisses_a_duplicate(
     browser.screenshot("incident")
     browser.press("Answer")
     browser.sees("#held", "1 run of mail")
+    browser.sees("#affected", "mail:", "1 open run")
     browser.driver.find_element("id", "restored-to").send_keys("2020-01-01T02:00:00Z")
     browser.screenshot("incident-answer")
     browser.press("Record the answer")
@@ -204,6 +206,36 @@ def test_admin_answers_an_incident_and_dismisses_a_duplicate(
     browser.screenshot("declare")
     browser.press("Declare a restore")
     browser.sees("#confirm-text", "No incident is open")
+
+
+def test_admin_handles_finished_items_skipped_times_and_the_doubts_of_an_incident(
+    browser: Browser, own: tuple[tenure.Coordinator, str]
+) -> None:
+    coordinator, url = own
+
+    @tenure.job(coordinator, "job", each=pages([1, 2]), once_per="item")
+    def job(run: tenure.jobs.Run, item: int) -> None:
+        if (item, run.attempt) == (2, 1):
+            raise tenure.Cancel("card declined")
+        run.step("charge", str)
+
+    def command(place: str, shown: str, *buttons: str, news: str) -> None:
+        browser.run(f"location.hash = '#/jobs/job{place}'")
+        browser.sees("body", shown)
+        for button in buttons:
+            browser.press(button)
+        browser.sees("#news", news)
+
+    job.run("a")
+    without_loop(JobStorage(coordinator).write("job", Cursor(skipped=[Skip(1000, 1000, "missed", reported=True)])))
+    browser.open(url, ADMIN)
+    command("", "Skipped times", "Dismiss times", "Dismiss all", news="Dismissed the skipped times")
+    command("/a:1", "Do again", "Do again", "Repeat all steps", news="does it again")
+    command("/a:2", "card declined", "Retry", "Retry run", news="will be retried")
+    declare_restore(coordinator.jobs)
+    job.run("b")
+    command("", "2 runs because of lost writes", "Mark all as not done", "Repeat step", news="2 runs resolved")
+    assert (states(coordinator), coordinator.jobs.problems()) == ({"a:2": "ready", "b:1": "ready"}, [])
 
 
 def test_dashboard_turns_red_on_failure_and_gray_on_outage(browser: Browser, tmp_path: Path) -> None:

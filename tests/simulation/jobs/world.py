@@ -51,9 +51,9 @@ REDUCED_LIMITS = {
     "sweep.DETAILS_KEPT": 2,
     "sweep.HISTORY_LENGTH": 3,
     "model.brake.PAUSE_AFTER_FAILURES": (2, 4),
-    "items.TURN_S": 4.0,
+    "execution.items.TURN_S": 4.0,
     "execution.items.BETWEEN_TURNS_S": 8.0,
-    "health.NO_WORKER_S": 0.0,
+    "admin.health.NO_WORKER_S": 0.0,
 }
 
 Program = Callable[["World", tenure.aio.Coordinator], Awaitable[None]]

@@ -12,12 +12,11 @@ from tenure.core.index import TAKE_MAX
 from tenure.core.problems import Problem, problem
 from tenure.core.values import moment
 from tenure.health.backend import utc
-from tenure.jobs.admin.reruns import plan_of
 from tenure.jobs.admin.status import JobStatus, read_status
 from tenure.jobs.model import incidents
 from tenure.jobs.model.incidents import Answer
 from tenure.jobs.model.records import IncidentLog, Registration
-from tenure.jobs.model.times import ms_of, run_id
+from tenure.jobs.model.times import ms_of
 from tenure.jobs.storage import JobStorage, queues
 from tenure.runtime import logs
 from tenure.runtime.errors import Unavailable, UsageError, VersionConflictError
@@ -104,8 +103,8 @@ def _effect_on(job: JobStatus, now_ms: int) -> str:
     if about.once_per == "item":
         if about.times is None or not (scanned_ms := job.history.scanned_ms or job.cursor.began_ms):
             work.append("all new items, until a loop is done or the retention has passed")
-        elif (last_ms := plan_of(about).newest(now_ms)) > scanned_ms:
-            work.append(f"all new items, until the loop for {run_id(last_ms)} or a later time is done")
+        elif job.cursor.last_ms > scanned_ms or (job.cursor.next_ms or 0) <= now_ms:
+            work.append("all new items, until the loop for the latest scheduled time or a later one is done")
     return f"steps without a valid key are looked up or in doubt in {', and in '.join(work)}" if work else ""
 
 

@@ -119,10 +119,6 @@ async def make_up(storage: JobStorage, about: Registration, due: datetime, *, fo
     await storage.change_control(about.name, change)
 
 
-def plan_of(about: Registration) -> Plan:
-    return Plan(about.every_ms and about.every_ms / 1000, about.cron, 0, "latest", zone_of(about.zone))
-
-
 def _later(control: Control, cursor: Cursor) -> list[int]:
     """Return the times that were skipped, and requested by somebody else, after ``cursor`` was read."""
     return [due_ms for due_ms in control.make_up_ms if due_ms > cursor.last_ms]
@@ -137,7 +133,7 @@ async def _checked_skip(storage: JobStorage, about: Registration, cursor: Cursor
         raise UsageError(f"{refusal} its run exists, and is {run.state}", "use 'retry', or 'rerun' for a finished loop")
     # The ends of a range may come from an earlier schedule.
     if skip is None or due_ms not in (skip.first_ms, skip.last_ms):
-        plan = plan_of(about)
+        plan = Plan(about.every_ms and about.every_ms / 1000, about.cron, 0, "latest", zone_of(about.zone))
         if skip is not None and not plan.includes(skip.first_ms, skip.last_ms):
             raise UsageError(
                 f"{refusal} the schedule has changed", f"only the ends of an earlier range can be made up; {listed}"
