@@ -219,6 +219,26 @@ def test_abandoned_call_gives_up_its_slot_and_still_reports_its_result(
         eventually(lambda: coordinator.jobs.run("job", "a").state == "done", 15)
 
 
+def test_abandoned_call_keeps_a_lock_until_its_block_ends(coordinator: tenure.Coordinator, timeouts: Timeouts) -> None:
+    finish = threading.Event()
+
+    @tenure.job(coordinator, "job", timeout=TIMEOUT_S)
+    @tenure.Lock(coordinator, "account")
+    def job(run: Any) -> None:
+        with tenure.Lock(coordinator, "order"), Limit(coordinator, "mail", 1):
+            timeouts.skip()
+            finish.wait()
+
+    try:
+        assert "TimeoutError" in str(job.run("a").error)
+        occupy(coordinator, "mail").release()
+        assert coordinator.acquire("account") is coordinator.acquire("order") is None
+    finally:
+        finish.set()
+    occupy(coordinator, "order").release()
+    occupy(coordinator, "account").release()
+
+
 def test_losing_a_slot_does_not_cancel_an_async_step(coordinator: tenure.Coordinator) -> None:
     sent: list[str] = []
 

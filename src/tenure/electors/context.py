@@ -29,10 +29,10 @@ class NoLease:
 # A stack with the innermost lease last. It is immutable, so that a child task's changes do not affect its parent.
 leases: ContextVar[tuple[AnyLease | NoLease, ...]] = ContextVar("tenure_leases", default=())
 
-# A ``Limit`` passes its name to this function, and enters the result before it waits for a slot. Once it has a slot, it
-# passes it to the yielded function, which may raise. The job engine uses this to keep track of waits and slots.
-limit_wait: ContextVar[Callable[[str], AbstractContextManager[Callable[[AnyLease], object]]]] = ContextVar(
-    "tenure_limit_wait", default=lambda name: nullcontext(lambda slot: None)
+# A ``Limit`` passes its name and whether it is a ``Lock``, and enters the result before it waits for a slot. It passes
+# the slot to the yielded function, which may raise. The job engine uses this to keep track of waits and slots.
+limit_wait: ContextVar[Callable[[str, bool], AbstractContextManager[Callable[[AnyLease], object]]]] = ContextVar(
+    "tenure_limit_wait", default=lambda name, is_lock: nullcontext(lambda slot: None)
 )
 
 

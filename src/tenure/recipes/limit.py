@@ -70,8 +70,8 @@ class _Electors(Generic[E]):
         return self._plain if current_call.get() is None else self._in_job
 
 
-def _waiting(name: str) -> AbstractContextManager[Callable[[Lease | AsyncLease], object]]:
-    return limit_wait.get()(name)
+def _waiting(limit: Limit | AsyncLimit) -> AbstractContextManager[Callable[[Lease | AsyncLease], object]]:
+    return limit_wait.get()(limit._name, limit._is_lock)
 
 
 def _owner() -> object:
@@ -160,6 +160,8 @@ class Limit:
     one of five
     """
 
+    _is_lock = False
+
     def __init__(
         self,
         coordinator: AnyCoordinator,
@@ -183,7 +185,7 @@ class Limit:
         @functools.wraps(function)
         def limited(*args: Any, **kwargs: Any) -> Any:
             with (
-                _waiting(self._name) as admitted,
+                _waiting(self) as admitted,
                 self if self._electors.limits_rate else self._leading() as lease,
             ):
                 admitted(lease)
@@ -194,10 +196,10 @@ class Limit:
     def __enter__(self) -> Lease:
         body = self._leading()
         if self._electors.limits_rate:
-            with _waiting(self._name) as admitted, body as lease:
+            with _waiting(self) as admitted, body as lease:
                 admitted(lease)
                 return lease
-        with _waiting(self._name) as admitted:
+        with _waiting(self) as admitted:
             lease = body.__enter__()
             try:
                 admitted(lease)
@@ -231,6 +233,8 @@ class AsyncLimit:
     If the slot's lease is lost, the block is cancelled. In a job, it is allowed to finish instead.
     """
 
+    _is_lock = False
+
     def __init__(
         self,
         coordinator: AnyCoordinator,
@@ -255,7 +259,7 @@ class AsyncLimit:
         async def limited(*args: Any, **kwargs: Any) -> Any:
             body = self._leading()
             try:
-                with _waiting(self._name) as admitted:
+                with _waiting(self) as admitted:
                     async with self if self._electors.limits_rate else body as lease:
                         admitted(lease)
                         return await function(*args, **kwargs)
@@ -269,7 +273,7 @@ class AsyncLimit:
     async def __aenter__(self) -> AsyncLease:
         body = self._leading()
         try:
-            with _waiting(self._name) as admitted:
+            with _waiting(self) as admitted:
                 if self._electors.limits_rate:
                     async with body as lease:
                         admitted(lease)

@@ -91,7 +91,8 @@ class _Block:
 class Lock(Limit):
     """A lock across all processes. Use it as ``with lock as lease:`` or ``@lock``, from any thread.
 
-    It is a ``Limit`` of one. Its lease is renewed until the block ends, and expires if the process dies.
+    Its lease is renewed until the block ends, and expires if the process dies. Unlike the slot of a ``Limit``, it is
+    not taken away from a job that has timed out or been cancelled.
 
     Args:
         coordinator: from ``tenure.join``, ``tenure.connect`` or ``tenure.local``.
@@ -112,6 +113,8 @@ class Lock(Limit):
     order/17
     """
 
+    _is_lock = True
+
     def __init__(
         self, coordinator: AnyCoordinator, name: str, *, wait_time: Seconds = WAIT_S, reentrant: bool = False
     ) -> None:
@@ -128,6 +131,8 @@ class AsyncLock(AsyncLimit):
 
     If the lease is lost, the block is cancelled and raises ``LeaseLostError``. In a job, it may finish first.
     """
+
+    _is_lock = True
 
     def __init__(
         self, coordinator: AnyCoordinator, name: str, *, wait_time: Seconds = WAIT_S, reentrant: bool = False

@@ -45,7 +45,7 @@ class LimitWaits:
         self._seen_since_step = set()
 
     @contextlib.contextmanager
-    def waiting(self, name: str) -> Iterator[Callable[[AnyLease], object]]:
+    def waiting(self, name: str, is_lock: bool) -> Iterator[Callable[[AnyLease], object]]:
         """Implement ``context.limit_wait``."""
         if name in self._resources:
             raise NonRetryableError(f"this job already holds the lease {name!r}: give the Limit a different name")
@@ -69,7 +69,9 @@ class LimitWaits:
             is_waiting = False
             with self._lock:
                 self._admitted.add(name)
-                self._slots = [each for each in (*self._slots, slot) if not each._state.reason]
+                # A lock must exclude others for as long as its block runs, even in an abandoned call.
+                if not is_lock:
+                    self._slots = [each for each in (*self._slots, slot) if not each._state.reason]
             self._end(wait)
             if self._abandoned:
                 self.release_slots()
