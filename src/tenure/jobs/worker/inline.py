@@ -42,8 +42,8 @@ class InlineWorker:
         storage = self._storage
         if not self._registered:
             await register(job, storage, first=True)
-            self._registered = True
             self._sweep_at = await sweep.next_sweep_at(job, storage)
+            self._registered = True
         if self._worker is None or self._worker.lease.confidence == "lost":
             self.stop()
             # Use the longest lease time, so that few renewals are needed when a test advances the clock.
