@@ -176,6 +176,26 @@ def test_every_reason_for_an_unserved_key_is_reported_until_it_ends(fleet: Fleet
         fleet.until(lambda: served == {"a", "b"} and not fleet.problems())
 
 
+@pytest.mark.quick
+def test_a_call_that_outlasts_the_lease_of_its_key_is_reported_until_it_returns(fleet: Fleet) -> None:
+    may_return = threading.Event()
+    tokens = set()
+
+    def work(key: str) -> None:
+        tokens.add(tenure.assert_leader().token)
+        may_return.wait()
+
+    with tenure.recipes.Supervisor(fleet.process("web"), lambda: ["a"], work, name="tenants", refresh=0.01):
+        try:
+            fleet.until(lambda: tokens, step_s=0.01)
+            fleet.observer.revoke("tenants/a")
+            fleet.until(lambda: fleet.problems() == ["election/tenants:unserved"], step_s=2)
+            assert "The key 'a' has a call that does not return" in fleet.observer.problems()[0].message
+        finally:
+            may_return.set()
+        fleet.until(lambda: len(tokens) > 1 and not fleet.problems())
+
+
 @pytest.mark.parametrize("remedy", ["start", "forget"])
 def test_the_death_of_all_participants_is_one_problem(fleet: Fleet, remedy: str) -> None:
     leader = fleet.latch("a")
@@ -209,6 +229,24 @@ def test_participants_without_a_leader_are_reported_until_one_leads(fleet: Fleet
     assert fleet.observer.problems()[0].message.endswith("nobody leads. Check that Nobody elects one of them.")
     strategy.refuses = False
     fleet.latch("b", strategy=strategy)
+    fleet.leader()
+    assert fleet.problems() == []
+
+
+class Forgetful(FifoStrategy):
+    returns = False
+
+    def elect(self, candidates: Any, /) -> Any:
+        return super().elect(candidates) if self.returns else None
+
+
+@pytest.mark.quick
+def test_a_usage_error_is_reported_and_does_not_end_the_latch(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(leaders, "PAUSE_S", 0.01)
+    strategy = Forgetful()
+    fleet.latch("a", strategy=strategy)
+    fleet.until(lambda: any("elect returned NoneType" in each.message for each in fleet.observer.problems()), step_s=2)
+    strategy.returns = True
     fleet.leader()
     assert fleet.problems() == []
 

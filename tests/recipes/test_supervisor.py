@@ -66,6 +66,17 @@ class Service:
         return {key for who, key in self.served if who == process}
 
 
+def test_key_between_two_calls_is_released_even_without_free_early(fake: FakeCoordinator) -> None:
+    async def main() -> None:
+        served: asyncio.Queue[str] = asyncio.Queue()
+        options = tenure.ElectionOptions(free_early=False)
+        async with tenure.aio.Supervisor(fake, lambda: ["a"], served.put, pause=600, options=options):
+            await served.get()
+
+    asyncio.run(main())
+    assert fake.state("supervisor/a").leader is None
+
+
 def test_keys_are_rebalanced_when_processes_or_keys_change(coordinator: tenure.Coordinator) -> None:
     service, wanted = Service(), {f"tenant-{number}" for number in range(8)}
     first = Supervisor(coordinator, lambda: wanted, service.of("first"), spread=True, **QUICK)

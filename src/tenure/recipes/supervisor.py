@@ -18,7 +18,7 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from tenure.core import arguments
 from tenure.core.api.coordinator import AnyCoordinator, AsyncBaseCoordinator
-from tenure.core.api.lease import AsyncLease
+from tenure.core.api.lease import AsyncLease, mark_if_interrupted
 from tenure.core.limits import MAX_LEADERS_MAX, RENEWED_LEASE_S
 from tenure.electors.callables import check_async, check_returned, check_sync
 from tenure.electors.leadership.loop import Leadership, LeadershipState, Role
@@ -44,7 +44,9 @@ UNSERVED_S: Final = 15.0
 HANDOVER_S: Final = 60.0
 # A refresh lets the event loop do other work after it has started this many keys.
 STARTS_PER_TURN: Final = 1000
-_NO_TURN: Final = "Keys wait too long for their turn. Raise concurrency, shorten the calls, or add processes."
+_NO_TURN: Final = (
+    "Keys wait too long for their turn. Raise concurrency, shorten the calls, or spread over more processes."
+)
 _OPTIONS: Final = ElectionOptions(lease_time=RENEWED_LEASE_S)
 
 
@@ -229,6 +231,8 @@ class _Supervision(ServiceTask):
         for key, leadership in list(self._serving.items()):
             if key not in assigned:
                 leadership.stop()
+            if leadership.state is LeadershipState.STOPPING:
+                note(key, "has a call that does not return, although the key was lost or removed.", HANDOVER_S)
             elif leadership.obstacle is not None:
                 note(key, error_message(leadership.obstacle, "gets no lease: "))
             elif self._settings.spread and leadership.state is LeadershipState.WAITING:
@@ -255,8 +259,12 @@ class _Supervision(ServiceTask):
         is_new = True
 
         async def call() -> None:
-            if leadership.lease is not None:
-                await self._call(key, lease)
+            try:
+                if leadership.lease is not None:
+                    await self._call(key, lease)
+            except asyncio.CancelledError as error:
+                mark_if_interrupted(error, lease)
+                raise
 
         try:
             while leadership.lease is not None:
@@ -271,6 +279,9 @@ class _Supervision(ServiceTask):
                 is_new = False
                 if leadership.lease is not None:
                     await asyncio.sleep(pause_s)
+        except asyncio.CancelledError:
+            # Between two calls no work is interrupted, so the lease can be released whatever ``free_early`` says.
+            pass
         finally:
             self._participation.key_cleared(key)
 

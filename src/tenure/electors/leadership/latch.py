@@ -105,7 +105,7 @@ class LeaderLatch(_Latch[Lease], BlockingState, BlockingService[Leadership]):
         preempt_after: step down when a strictly better candidate has been waiting for this many seconds (0 to 7 days).
             ``is_leader`` becomes false, and the lease is released once the work and ``on_lost`` have returned. In a
             group, only the worst leader steps down. If its successor fails or soon dies, the latch then keeps the lease
-            for up to 32 times as long. By default, a leader never gives way.
+            for 2 to 512 times as long. By default, a leader never gives way.
         on_elected: called with the lease when the latch becomes leader. It may keep running while ``is_leader`` is
             true, and ``close`` waits for it. If it raises, the exception is logged and reported to listeners, and the
             latch remains leader.

@@ -193,8 +193,7 @@ class Leadership(ServiceTask):
             lease = await self._campaign.acquire(_request(self._role.options))
         except Exception as error:
             self.obstacle = error
-            if isinstance(error, UsageError):
-                # The coordinator is closed or an option is invalid, so retrying would not help.
+            if isinstance(error, UsageError) and self._coordinator.closed:
                 log.warning("latch.ended name=%s error=%s", self.name, error)
                 return LeadershipState.ENDED
             run.acquire_failed(error)
