@@ -78,12 +78,11 @@ class AcquireRequest(Request):
     def begin(self) -> None:
         if self.phase is not Phase.WAITING:
             return
-        dispatcher = self._dispatcher
-        if dispatcher.closing:
+        if self._dispatcher.closing:
             self.fail(closing_error(self.about))
             return
         self._set_limit()
-        dispatcher.open_calls[self] = None
+        self._dispatcher.open_calls[self] = None
         self._ask()
 
     def _set_limit(self) -> float:
@@ -340,15 +339,14 @@ class AcquireRequest(Request):
 
     def _confirm(self) -> None:
         """Fetch the actual deadline of each lease from the Raft leader."""
-        dispatcher = self._dispatcher
         leases = self._leases
         self._confirmations += 1
         self._unconfirmed = len(leases)
         self._revoked = self.session.revoked if self.session is not None else 0
         self.phase = Phase.CONFIRMING
-        until = max(self.limit, dispatcher.clock() + CONFIRM_TIMEOUT_MIN_S)
+        until = max(self.limit, self._dispatcher.clock() + CONFIRM_TIMEOUT_MIN_S)
         for lease in leases:
-            dispatcher.submit(CheckRequest(lease, self._confirmed), until)
+            self._dispatcher.submit(CheckRequest(lease, self._confirmed), until)
 
     def _missed_recheck(self) -> bool:
         """Return whether a lease of this session was revoked since the request was sent, possibly a new one."""

@@ -170,10 +170,9 @@ class ExtendRequest(CallerRequest):
         self._lease_ms = lease_ms
 
     def ask(self) -> bool:
-        lease = self._lease
-        timeout_s = min(self._timeout_s, lease.remaining())
+        timeout_s = min(self._timeout_s, self._lease.remaining())
         # Only the I/O thread may update ``longest_ms``, so it handles any request for a longer lease time.
-        if timeout_s < DIRECT_TIMEOUT_MIN_S or self._lease_ms > lease.longest_ms:
+        if timeout_s < DIRECT_TIMEOUT_MIN_S or self._lease_ms > self._lease.longest_ms:
             return False
         return self._dispatcher.ask(self, self._dispatcher.clock() + timeout_s)
 

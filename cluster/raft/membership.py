@@ -116,12 +116,11 @@ class Membership:
         return meta.is_restored and len(log) == 1 and meta.term == log[0][TERM] and meta.voted_for is None
 
     def _member_since(self) -> tuple[int, int]:
-        me = self._me
         lists = self._lists_since_joined()
         begin = -1
         since = self._meta.member_since
         for at, each in enumerate(lists):
-            if me in each.names and (at == 0 or me not in lists[at - 1].names):
+            if self._me in each.names and (at == 0 or self._me not in lists[at - 1].names):
                 begin = at
         if begin < 0 or lists[begin].index < since:
             # The log has no member list that includes this node since it last joined. A list that was appended after it
@@ -409,9 +408,8 @@ class Membership:
 
     def _check_stranger(self, other: Hello, theirs: list[str]) -> tuple[str, str] | None:
         """Reject a peer that this node does not connect to, or register it as a guest."""
-        me = self._me
         members = self._members
-        if me in theirs and self.was_removed(other):
+        if self._me in theirs and self.was_removed(other):
             if members.target:
                 return "spare", f"node {other.node_id} no longer votes"
             names = ", ".join(members.names)
@@ -425,17 +423,16 @@ class Membership:
             return None
         managed = members.target or self._meta.voters
         code = "spare" if managed else "member" if other.info.get("joined") is True else "client"
-        return code, f"node {other.node_id} is not a member of the Raft group of {me}"
+        return code, f"node {other.node_id} is not a member of the Raft group of {self._me}"
 
     def _is_guest(self, other: Hello, theirs: list[str]) -> bool:
         """Return whether a peer that is not in this node's log appears to be a member of the same group."""
-        me = self._me
         own_id = self._meta.cluster_id
         if other.info.get("joined") is not True or other.node_id not in theirs:
             return False
         if own_id and other.cluster_id != own_id:
             return False
-        if me in theirs:
+        if self._me in theirs:
             return True
         # A node that is about to be added knows its group by the cluster id, or else by its configured peers.
         return not self._members.joined and bool(own_id or set(self._runtime.config.peers) & set(theirs))

@@ -66,17 +66,16 @@ def restore(runtime: Runtime) -> tuple[int, MemberList | None]:
             )
         return 1, None
     index = newest.index
-    term = newest.term
     decoder = SnapshotDecoder(runtime.machine, newest.size)
     for block in newest.blocks():
         decoder.feed(block.data)
     try:
         content = decoder.restore()
-        if (content.index, content.term) != (index, term):
+        if (content.index, content.term) != (index, newest.term):
             raise ValueError(f"the snapshot header has index {content.index} and term {content.term}")
     except ValueError as error:
         raise StorageDamaged(f"snapshot of index {index}", 0, str(error)) from None
-    _align_log(journal, index, term)
+    _align_log(journal, index, newest.term)
     return index, content.member_list
 
 
@@ -562,13 +561,12 @@ class SnapshotReceiver(SnapshotReceiverFields):
         self, identity: Identity, peer: Peer, connected_at: float, term: int, sent: float, error: BaseException | None
     ) -> None:
         """Once the snapshot is durable, trim the log, sync it and acknowledge the snapshot."""
-        log = self._log
-        log.installing = 0
+        self._log.installing = 0
         if error is not None:
             self._runtime.stop(f"cannot write the snapshot at index {identity.index}: {error}")
             return
         self._trim_log(identity.index, identity.term)
-        log.first = self._runtime.journal[0][INDEX]
+        self._log.first = self._runtime.journal[0][INDEX]
         self._members.replaced()
         if connected_at == peer.connected_at and term == self._engine.term and self._engine.leader is peer.node:
             self._follower.acknowledge(peer, term, sent, identity.index)

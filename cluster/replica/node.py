@@ -168,7 +168,6 @@ class Node:
     def _no_leader(self) -> CoordinationError:
         text = "found no Raft leader"
         refusals = self.net.refusals()
-        config = self._config
         joined = self._storage.meta.joined
         known = self.voters() if joined else self.others
         missing = [peer for peer in known if peer not in (self.address, *refusals, *self.net.connected())]
@@ -178,8 +177,8 @@ class Node:
             reasons = dict.fromkeys(refused.detail for refused in refusals.values())
             first = next(iter(refusals.values()))
             return type(first)(f"{text}; {'; '.join(reasons)}", first.hint)
-        if not joined and not config.forms:
-            why = "cluster_id is set" if config.cluster_id else "its replica has already used one"
+        if not joined and not self._config.forms:
+            why = "cluster_id is set" if self._config.cluster_id else "its replica has already used one"
             return Unavailable(
                 f"{text}, and this node has no data and forms no new Raft group, because {why}",
                 "start the nodes that have the data; if there are none, see 'tenure recover --help'",
@@ -248,13 +247,12 @@ class Node:
 
     def _add_details(self, status: NodeStatus) -> NodeStatus:
         """Fill in the facts that only the health check needs."""
-        raft = self.raft
         now = self._env.clock()
-        followers = [member for member in self.voters() if member != self.address] if raft.is_leader else []
+        followers = [member for member in self.voters() if member != self.address] if self.raft.is_leader else []
         return self._owner.add_details(status)._replace(
-            silent_ms={member: int(raft.silent_s(member) * 1000) for member in followers},
+            silent_ms={member: int(self.raft.silent_s(member) * 1000) for member in followers},
             peer_refusals={peer: f"{why.detail}; {why.hint}" for peer, why in self.net.refusals().items()},
-            leaderless_ms=int(raft.leaderless_s() * 1000),
+            leaderless_ms=int(self.raft.leaderless_s() * 1000),
             replace_after_ms=int(self._config.replace_after_s * 1000),
             delayed_ms=0 if self.delayed_since is None else int((now - self.delayed_since) * 1000),
             disk_free_bytes=self._disk_free,

@@ -130,8 +130,7 @@ class EventHistory(EventHistoryFields):
         while number < end and len(rows) < EVENTS_PAGE_MAX:
             base, _, time_ms, clock = self._batches[at]
             times = (time_ms, clock.wall_ms(time_ms))
-            decoded = self._decode(at)
-            for event in decoded[number - base : end - base]:
+            for event in self._decode(at)[number - base : end - base]:
                 if event[1].startswith(prefix) and (extended or event[0] != Event.EXTENDED):
                     rows.append([number, *event, *times])
                     if len(rows) == EVENTS_PAGE_MAX:

@@ -103,13 +103,12 @@ class EndedClientHandler:
         self._context = context
 
     def end(self, client: ClientConnection, rid: int, client_id: bytes) -> None:
-        context = self._context
         number = client.number
-        context.connections.drop_client(client_id)
-        if context.batcher.idle:
+        self._context.connections.drop_client(client_id)
+        if self._context.batcher.idle:
             self._search(number, rid, client_id, b"", 0)
         else:
-            context.read_after_log(number, rid, lambda: self._search(number, rid, client_id, b"", 0))
+            self._context.read_after_log(number, rid, lambda: self._search(number, rid, client_id, b"", 0))
 
     def _search(self, number: int, rid: int, client_id: bytes, after_name: bytes, ended: int) -> None:
         """Scan part of the table in each event loop iteration, and reply once all releases have been applied."""

@@ -40,12 +40,11 @@ class Holders:
         return {shown: [*self._former[name], *self._current(name)] for name, shown in self._names.items()}
 
     def _current(self, name: bytes) -> list[Holder]:
-        context = self._context
-        now_ms = context.cluster_clock.stamp()
-        wall_s = context.env.wall()
+        now_ms = self._context.cluster_clock.stamp()
+        wall_s = self._context.env.wall()
         return [
             Holder(node_id.decode("utf-8", "replace"), slot, token, round(wall_s - age_ms / 1000))
-            for _, slot, token, node_id, _, age_ms, _, _, _, flags, *_ in context.table.rows(name, now_ms)
+            for _, slot, token, node_id, _, age_ms, _, _, _, flags, *_ in self._context.table.rows(name, now_ms)
             if not flags & RowFlag.DEAD
         ]
 

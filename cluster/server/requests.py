@@ -179,11 +179,10 @@ class RequestHandler(RequestHandlerFields):
         return self._propose(client, rid, operation)
 
     def _delegate(self, client: ClientConnection, rid: int, operation: list[Any]) -> bytes | None:
-        context = self._context
         number = client.number
-        if (handler := context.handlers.get(operation[0])) is None:
+        if (handler := self._context.handlers.get(operation[0])) is None:
             return replies.refused(NO_GROUP.text, NO_GROUP.hint, again=False)
-        handler(client.connection, operation, lambda reply: context.reply(number, rid, reply))
+        handler(client.connection, operation, lambda reply: self._context.reply(number, rid, reply))
         return None
 
     def _propose(self, client: ClientConnection, rid: int, operation: list[Any]) -> bytes | None:

@@ -344,7 +344,5 @@ def entries_kept(found: DirectoryFiles) -> Sequence[Entry]:
     entries = found.log.entries if found.log else []
     if not entries or found.snapshot is None:
         return entries
-    index = found.snapshot.index
-    term = found.snapshot.term
-    pos = index - entries[0][INDEX]
-    return entries if pos < len(entries) and (pos < 0 or entries[pos][TERM] == term) else ()
+    pos = found.snapshot.index - entries[0][INDEX]
+    return entries if pos < len(entries) and (pos < 0 or entries[pos][TERM] == found.snapshot.term) else ()

@@ -306,10 +306,9 @@ def _show_job(coordinator: Coordinator, args: argparse.Namespace) -> int:
 
 def _find_item(coordinator: Coordinator, args: argparse.Namespace) -> tuple[RunState, str | None]:
     """Return the outcome of an item, and a remark if the job's latest loop has none for it."""
-    storage = JobStorage(coordinator)
     item = search.typed_item(args.item)
     run = coordinator.jobs.item(args.job, item, args.id)
-    why = without_loop(search.remark_on_item(storage, args.job, item, args.id))
+    why = without_loop(search.remark_on_item(JobStorage(coordinator), args.job, item, args.id))
     if run is None:
         _read(coordinator, args.job, every_run=False)
         raise UsageError(

@@ -151,9 +151,7 @@ class _LeaderMixin(BaseScheduler):
 
     def _note_run(self, event: Any) -> None:
         name = _listing_name(event.jobstore, event.job_id)
-        due = event.scheduled_run_time
-        error = event.exception
-        self._listing.note(name, due, datetime.now(timezone.utc), error)
+        self._listing.note(name, event.scheduled_run_time, datetime.now(timezone.utc), event.exception)
 
     def _note_removal(self, event: Any) -> None:
         self._periodic.discard(_listing_name(event.jobstore, event.job_id))

@@ -244,8 +244,6 @@ class Definition:
     @staticmethod
     def _for_job(common: Definition, given: JobSettings) -> Definition:
         """Add the options that only ``tenure.job`` has."""
-        name = common.name
-        zone = common.zone
         _check_callable(given.each, "each", "(run, after) and returns the next page of items")
         timed = given.every is not None or given.cron is not None
         shared = _resources(given.resources)
@@ -259,10 +257,10 @@ class Definition:
         retry = RetryPolicy(_count(given.max_attempts, "max_attempts"), *_backoff(given.backoff))
         return replace(
             common,
-            plan=Plan(given.every, given.cron, 0.0, given.catch_up, zone) if timed else None,
+            plan=Plan(given.every, given.cron, 0.0, given.catch_up, common.zone) if timed else None,
             each=given.each,
             once_per=_once_per(given),
-            resources=tuple(sorted({name, *shared} if timed else shared)),
+            resources=tuple(sorted({common.name, *shared} if timed else shared)),
             shares_resources=bool(shared),
             version=version_of(given.version),
             retry=retry,
@@ -361,11 +359,10 @@ class Definition:
         return now - since < SHUTDOWN_RETRY_S
 
     def new_run(self, id: str) -> StoredRun:
-        storage = self.storage
         return StoredRun(
             id,
-            storage.new_id(),
-            round(storage.earliest(), 6),
+            self.storage.new_id(),
+            round(self.storage.earliest(), 6),
             self.version,
             origin=Origin(loop=self.each is not None, single_attempt=self.single_attempt),
             job=self.name,

@@ -138,11 +138,10 @@ class _Sweep:
 
     async def _drop_cancel_requests(self) -> None:
         """Remove the requests that an interrupted ``cancel`` has left, before they can hit a new run with that id."""
-        storage = self._storage
         name = self._job.name
-        for key in (await storage.read(Control, name) or Control()).cancelling:
-            if (run := await storage.peek(key)) is None or run.finished:
-                await storage.request_cancel(name, key, wanted=False)
+        for key in (await self._storage.read(Control, name) or Control()).cancelling:
+            if (run := await self._storage.peek(key)) is None or run.finished:
+                await self._storage.request_cancel(name, key, wanted=False)
 
     async def _size(self, shelf: queues.Shelf) -> int:
         sizes = await self._storage.queue_sizes(queues.kept(self._job.name, shelf))
@@ -190,14 +189,13 @@ class _Sweep:
 
     async def _expire_scheduled(self) -> None:
         """Delete all but the latest scheduled runs, and mark the loops among those whose retention has passed."""
-        storage = self._storage
         name = self._job.name
         # Read the schedule's position first, so that only runs scheduled up to that position are deleted.
-        if (cursor := await storage.read(Cursor, name)) is None:
+        if (cursor := await self._storage.read(Cursor, name)) is None:
             return
         size = await self._size("scheduled")
         # The items of the older loops must not keep the next one from running.
-        is_in_the_way = self._job.each is not None and await capacity.is_nearly_full(storage, name)
+        is_in_the_way = self._job.each is not None and await capacity.is_nearly_full(self._storage, name)
         excess = max(size - HISTORY_LENGTH, size // 2 if is_in_the_way else 0)
 
         async def delete(entry: Indexed) -> None:
@@ -211,7 +209,7 @@ class _Sweep:
                 if run.loop is not None and not run.loop.cleaned and (run.ended or math.inf) < self._before:
                     run.loop.cleaned = True
                     with contextlib.suppress(VersionConflictError):
-                        await storage.save(run)
+                        await self._storage.save(run)
 
         await self._drain("scheduled", delete, count=excess)
         if self._job.each is not None:

@@ -120,11 +120,10 @@ class _Gate(ABC):
     ) -> MigrationOutcome:
         """Run the migration unless it is done. With ``again``, an existing completion record is ignored."""
         key = record_key(id)
-        records = self._coordinator.records
         old_version = 0
 
         async def version() -> int:
-            return _version(id, await self._call(records.get, key))
+            return _version(id, await self._call(self._coordinator.records.get, key))
 
         async def applied() -> bool:
             return await version() > old_version if is_applied is None else bool(await self._call(is_applied))

@@ -315,14 +315,13 @@ class Holding:
         yield Sleep(min(grace_s, POLL_MAX_S))
 
     def _lease(self, spec: AcquireSpec, hold: Hold) -> StoreLease:
-        entry = hold.entry
         hold.granted_at = self.loop.clock()
         lease = StoreLease(
             self.held,
             hold.name.encode(),
             b"",
-            entry.token,
-            entry.slot,
+            hold.entry.token,
+            hold.entry.slot,
             spec.node_id,
             spec.lease_ms,
             spec.auto_extend,

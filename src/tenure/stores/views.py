@@ -94,13 +94,12 @@ class Views:
         return bodies
 
     def _infos(self, name: str, body: NameBody) -> list[LeaseInfo]:
-        documents = self._documents
-        now = documents.time_in(body)
+        now = self._documents.time_in(body)
         waiting = tuple(each.node for each in body.waiters[:WAITING_LISTED])
         return [
             LeaseInfo(
                 name, each.slot, each.token, each.node,
-                max(0.0, min(documents.left(each.stamp), each.stamp.store - now)),
+                max(0.0, min(self._documents.left(each.stamp), each.stamp.store - now)),
                 now - each.since, each.lease_time, each.max_leaders, 0, each.revoked,
                 read_metadata(each.metadata.encode()), len(body.waiters), waiting,
             )

@@ -65,9 +65,8 @@ def _searched_text(status: ElectionStatus) -> str:
 
 def listing(elections: Sequence[ElectionView], search: str, show: str, page: int) -> dict[str, Any]:
     """Return one page of the elections whose name, leaders or standbys contain every word of ``search``."""
-    terms = search.lower().split()
     found = list(filter(_FILTERS.get(show, _FILTERS["all"]), elections))
-    for term in terms:
+    for term in search.lower().split():
         found = [each for each in found if term in _searched_text(each.status)]
     pages = max(1, math.ceil(len(found) / PAGE_ROWS))
     page = max(1, min(page, pages))

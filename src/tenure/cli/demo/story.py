@@ -171,10 +171,9 @@ class DemoStory:
         self._report.note(f"To make changes, log in as admin with the password {self._environment.password}")
 
     def _kill_worker(self) -> None:
-        environment = self._environment
         report = self._report
-        call = self._until(lambda: environment.service.withheld_call, "the job stopped making progress")
-        environment.workers.pop(call.worker).kill()
+        call = self._until(lambda: self._environment.service.withheld_call, "the job stopped making progress")
+        self._environment.workers.pop(call.worker).kill()
         killed_at = boot_clock()
         report.say(f"Killing {call.worker} with kill -9, as if its machine had failed.", strong=True)
         report.note(f"It has just charged customer {call.customer}, and has not recorded that yet.")
@@ -183,7 +182,7 @@ class DemoStory:
             "leader": self._new_leader,
             "job": lambda: self._resumed_job(call),
         }
-        if not environment.store:
+        if not self._environment.store:
             waits += f", and it loses its vote after {REPLACE_AFTER_S:g} s (default: 30)"
             pending["vote"] = self._new_voters
         report.note(f"{waits}.")

@@ -528,11 +528,10 @@ class Participation(RunObserver):
         if (presence := self._presence) is None:
             return
         token = self._last_token = lease.token
-        on_step_down = self._on_step_down
         self._orderly = True
         self._change(_Seat.begin_term, token, lease.slot, lease.node_id, lease._state.choice)
-        if on_step_down is not None:
-            presence.post(presence.watch, lease.name, token, partial(on_step_down, token))
+        if self._on_step_down is not None:
+            presence.post(presence.watch, lease.name, token, partial(self._on_step_down, token))
 
     def ended(self, lease: AnyLease, outcome: Outcome, error: BaseException | None = None) -> None:
         if (presence := self._presence) is None:

@@ -560,10 +560,9 @@ class AsyncJobs:
 
     async def _open_run(self, name: str, id: str, *, or_cancelled_item: bool = False) -> StoredRun:
         """Read an unfinished run, or raise UsageError."""
-        storage = self._storage
-        if (run := await storage.find(job_name(name), id)) is None:
-            await OutboxMover(storage).move(name, [id])
-            run = await storage.find(name, id)
+        if (run := await self._storage.find(job_name(name), id)) is None:
+            await OutboxMover(self._storage).move(name, [id])
+            run = await self._storage.find(name, id)
         if run is None or (run.finished and not (or_cancelled_item and run.is_cancelled_item and run.work.attempt)):
             raise UsageError(f"job {name!r} has no open run {id!r}", _why_not_open(run))
         return run

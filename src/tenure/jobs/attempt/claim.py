@@ -162,7 +162,6 @@ class Claim:
         This creates the run if it is new. Raises VersionConflictError if another worker wrote the run first.
         """
         run = self.run
-        job = self.job
         execution = self.run.execution
         # A schedule's run is never retried, so it keeps the node id of the worker that made its only attempt.
         keeps_node_id = run.origin.single_attempt and self.exhausted
@@ -171,7 +170,7 @@ class Claim:
         if run.item is not None:
             # An item needs a higher fencing token than its loop, even on stores that count versions for each key.
             execution.token += 1
-        claimed = states.claimed(run, self.owner, node_id, job.version, not self.exhausted)
+        claimed = states.claimed(run, self.owner, node_id, self.job.version, not self.exhausted)
         await self.storage.apply(run, claimed, self._is_lease_valid)
         self.lease_state.token = max(run.revision, execution.token)
         execution.token = execution.token if keeps_node_id else self.lease_state.token
@@ -252,9 +251,8 @@ class Claim:
 
         This never applies to ``job.run``, because there may be no worker to continue the run.
         """
-        job = self.job
         now = self.storage.monotonic()
-        if self.worker.direct or not (job.stopping.is_set() or job.waits_for_drain(direct=False)):
+        if self.worker.direct or not (self.job.stopping.is_set() or self.job.waits_for_drain(direct=False)):
             self._winding_down_since = math.inf
             return False
         self._winding_down_since = min(self._winding_down_since, now)

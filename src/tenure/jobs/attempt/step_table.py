@@ -138,21 +138,20 @@ class StepTransaction:
     async def _commit(self, do: Callable[[], Awaitable[Resolution]]) -> str:
         """Run the step's transaction, and return the JSON stored in the step's row."""
         database = self._database
-        invocation = self._invocation
         async with database.transaction():
             if database.dialect == "postgresql":
                 await self._terminate_earlier_attempt()
             if (stored := await self._lock_row()) is None:
                 # Check the lease again, because waiting for the row lock may have taken a long time.
-                invocation.check()
+                self._invocation.check()
                 done = await self._call(do)
                 content = {} if done.result_missing else {"result": done.result}
                 if submitted := await take_deferred(self._storage, database):
                     content["submitted"] = submitted
                 stored = json.dumps(content, separators=(",", ":"))
                 await database.execute(f"UPDATE tenure_steps SET result = ? {_ROW}", stored, *self._row)
-                invocation.expire_if_overdue()
-                invocation.check()
+                self._invocation.expire_if_overdue()
+                self._invocation.check()
         return stored
 
     def _limit_time(self) -> str:
@@ -220,12 +219,11 @@ class StepTransaction:
         That happens when the store lost the run's record and it was recreated. Otherwise, the row is left over from an
         earlier run with the same id.
         """
-        storage = self._storage
         run = self._run
         unique = run.origin.due_ms is not None and (run.item is None or run.item.once_per == "run")
-        reusable = not unique and (run.execution.began or storage.now()) - written >= self._job.retention
-        may_lose_writes = storage.backend.promises.records == "may_lose_writes"
-        return not reusable and (may_lose_writes or bool((await storage.incidents()).periods))
+        reusable = not unique and (run.execution.began or self._storage.now()) - written >= self._job.retention
+        may_lose_writes = self._storage.backend.promises.records == "may_lose_writes"
+        return not reusable and (may_lose_writes or bool((await self._storage.incidents()).periods))
 
     async def _call(self, do: Callable[[], Awaitable[Resolution]]) -> Resolution:
         """Call ``do`` inside a savepoint. If ``do`` commits or rolls back, releasing the savepoint fails."""
@@ -278,7 +276,6 @@ class StepTransaction:
 
     async def _check_rows(self) -> int:
         database = self._database
-        storage = self._storage
         now = self._storage.earliest()
         due = "WHERE namespace = ? AND job = ? AND check_at <= ?"
         values = (self._namespace, self._job.name, now)
@@ -287,7 +284,7 @@ class StepTransaction:
             rows = await database.execute(select, *values)
         if not rows:
             return 0
-        runs = {each: await storage.peek(each) for each in {row[1] for row in rows}}
+        runs = {each: await self._storage.peek(each) for each in {row[1] for row in rows}}
         changes: dict[tuple[str, tuple[float, ...]], list[str]] = {}
         for key, run_key, instance, ended in rows:
             run = runs[run_key]

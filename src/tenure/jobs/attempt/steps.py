@@ -190,11 +190,10 @@ class Steps:
             invocation.in_step = False
 
     async def _result(self, options: _StepOptions) -> Any:
-        invocation = self.invocation
         name = options.name
-        step = invocation.run.work.steps.get(name)
+        step = self.invocation.run.work.steps.get(name)
         if step is None or not step.done:
-            with invocation.observation.around_step(name):
+            with self.invocation.observation.around_step(name):
                 step = await self._finish(options)
         if not step.result_missing:
             return unpack(step.result)
@@ -256,13 +255,12 @@ class Steps:
         return kinds
 
     def _check_database(self, name: str, database: Database, *, recovers: bool) -> None:
-        job = self.invocation.job
         rejection = self.invocation.rejection
         if recovers:
             raise rejection(
                 f"step {name!r} has connection=, so it is never in doubt: remove key_ttl, lookup and at_least_once"
             )
-        if not database.is_async and not job.storage.blocks:
+        if not database.is_async and not self.invocation.job.storage.blocks:
             raise rejection(f"step {name!r} belongs to an asyncio job: pass an asyncio connection as connection=")
 
     async def _finish(self, options: _StepOptions) -> Step:
@@ -464,7 +462,6 @@ class Steps:
             return self._done(options.name, await job.call(options.do, step.key))
 
         transaction = StepTransaction(invocation, database, options.name, step.key)
-        storage = invocation.storage
         backend = invocation.storage.backend
         epoch_changes = backend.epoch_changes()
         try:
@@ -483,7 +480,7 @@ class Steps:
                 # Start again even if the commit survived. The application's connection is probably broken, and a new
                 # one would lack the settings that the job's function has made, such as a tenant's ``search_path``.
                 why = f"the store crashed or failed over during step {options.name!r}"
-                raise EndAttempt(states.postponed(invocation.run, why, storage.now()))
+                raise EndAttempt(states.postponed(invocation.run, why, invocation.storage.now()))
         step.finish(resolution)
         states.progressed(invocation.run)
         await invocation.save()
@@ -568,25 +565,23 @@ class _Call:
 
     async def _retrying(self, outcome: Resolution | None, write: Callable[[], Awaitable[None]]) -> None:
         job = self._invocation.job
-        storage = self._storage
         call = self._duplicate
-        until = storage.monotonic() + REPORT_TIMEOUT_FACTOR * job.lease_time
+        until = self._storage.monotonic() + REPORT_TIMEOUT_FACTOR * job.lease_time
         with self._invocation.shield():
             while True:
                 try:
                     return await write()
                 except CoordinationError as error:
                     transient = error.retryable or error.applied == "unknown"
-                    if not transient or storage.monotonic() > until or not job.should_retry_write():
+                    if not transient or self._storage.monotonic() > until or not job.should_retry_write():
                         log.error(
                             "job.outcome_not_saved name=%s id=%s step=%s key=%s done=%s error=%s",
                             call.job, call.id, call.step, call.key, outcome and outcome.done, error, extra=log_fields(),
                         )  # fmt: skip
                         return None
-                await storage.sleep(min(job.lease_time / 10, 1.0))
+                await self._storage.sleep(min(job.lease_time / 10, 1.0))
 
     async def _report(self, outcome: Resolution | None, late: bool) -> None:
-        storage = self._storage
         run = self._invocation.run
         call = self._duplicate
         late = late and (self._is_repeat or not await self._is_only_call())
@@ -599,7 +594,7 @@ class _Call:
                 "job.not_sent name=%s id=%s step=%s key=%s", call.job, call.id, call.step, call.key, extra=log_fields()
             )
         if outcome is not None:
-            await storage.wake_if_resolved(run.key)
+            await self._storage.wake_if_resolved(run.key)
 
     async def _effective(self, outcome: Resolution | None) -> Resolution | None:
         """Store a known outcome unless the call already has a resolution, and return the stored one."""
@@ -619,9 +614,8 @@ class _Call:
         return [each for each in step.intents if each.node_id] == [self._intent]
 
     async def _record_duplicate(self) -> None:
-        storage = self._storage
         call = self._duplicate
-        await storage.add_duplicate(replace(call, listed=storage.latest()))
+        await self._storage.add_duplicate(replace(call, listed=self._storage.latest()))
         log.error(
             "job.duplicate name=%s id=%s step=%s key=%s", call.job, call.id, call.step, call.key, extra=log_fields()
         )

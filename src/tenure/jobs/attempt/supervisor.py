@@ -126,13 +126,12 @@ class CallSupervisor:
 
     def _time_left(self, invocation: Invocation) -> float:
         """Return the seconds until the call must be abandoned."""
-        claim = self.claim
         now = self.clock()
         if not self.runner.can_abandon or invocation.finished:
             return math.inf
-        if claim.cancellation is not None:
+        if self.claim.cancellation is not None:
             self._give_up_at = min(self._give_up_at, now + CANCEL_GRACE_S)
-        if claim.is_winding_down() and invocation.hand_back_if_queued():
+        if self.claim.is_winding_down() and invocation.hand_back_if_queued():
             return 0.0
         return min(self._give_up_at - now, invocation.time_left())
 

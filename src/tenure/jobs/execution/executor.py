@@ -212,11 +212,10 @@ async def execute(
 
 async def _call(supervisor: CallSupervisor, loop_body: LoopBody | None) -> EndAttempt | None:
     claim = supervisor.claim
-    job = claim.job
     run = claim.run
     if claim.exposure and (transition := _after_lost_writes(claim)) is not None:
         return EndAttempt(transition)
-    if (refusal := _refusal(job, run)) is not None:
+    if (refusal := _refusal(claim.job, run)) is not None:
         return EndAttempt(states.rejected(run, refusal))
     if run.origin.loop and loop_body is not None and not claim.exhausted:
         return await loop_body(supervisor)

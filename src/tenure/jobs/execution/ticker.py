@@ -171,9 +171,8 @@ def _new_cursor(job: Definition, lost_ms: int) -> Cursor:
     The start time uses the server's clock, because a worker with a slow clock would otherwise catch up on runs from
     before the job existed.
     """
-    storage = job.io
-    running_s = 0.0 if job.started_at is None else storage.monotonic() - job.started_at
-    start_ms = ms_of(storage.now() - running_s)
+    running_s = 0.0 if job.started_at is None else job.io.monotonic() - job.started_at
+    start_ms = ms_of(job.io.now() - running_s)
     seen_ms = job.cursor_ms or start_ms
     if job.plan is None or job.cursor_ms is None or lost_ms < seen_ms:
         # No lost writes were detected, but other workers may have executed later runs. A ``tenure.scheduled`` function
@@ -192,12 +191,11 @@ def _remember_cursor(job: Definition, cursor: Cursor) -> None:
 
 async def tick(job: Definition, worker: Worker, runner: Runner, waiting_since_ms: int) -> Tick:
     """Create and execute a run if a scheduled time is due or ``run_now`` was called."""
-    storage = job.io
     plan = job.plan
     assert plan is not None
-    await storage.refresh_controls(worker.controls_age_s)
+    await job.io.refresh_controls(worker.controls_age_s)
     # Read the clock first, because a scheduled time can pass while ``_next`` writes the cursor.
-    began_ms = ms_of(storage.earliest())
+    began_ms = ms_of(job.io.earliest())
     cursor, run = await _next(job, waiting_since_ms)
     if run is None:
         again_ms = plan.after(began_ms)

@@ -73,8 +73,7 @@ async def take_turn(job: Definition, worker: Worker, runner: Runner, kind: queue
 
     Only the holder of the leases takes runs from the queue, so they start in order, whichever worker gets each turn.
     """
-    storage = job.io
-    await storage.refresh_controls(worker.controls_age_s)
+    await job.io.refresh_controls(worker.controls_age_s)
     wait_s = worker.resource_wait_s if job.shares_resources else LEASE_WAIT_S
     async with holding(job, job.resources, 0.0 if worker.direct else wait_s, _is_still_due(job, kind)) as held:
         if held is None:

@@ -86,15 +86,14 @@ class Rescuer:
         return IN_FLIGHT_POLL_S if self._unsettled else math.inf
 
     async def _clear(self, claim: Claim) -> bool:
-        storage = self._storage
-        while (run := await storage.peek(claim.key)) is not None:
+        while (run := await self._storage.peek(claim.key)) is not None:
             if claim.worker.is_executing(claim.key):
                 return False
             with contextlib.suppress(VersionConflictError):
                 if run.owner == claim.owner:
-                    await storage.apply(run, states.abandoned(run))
+                    await self._storage.apply(run, states.abandoned(run))
                 elif run.revision == claim.run.revision and not claim.token:
                     # The claiming write may still be in flight. Changing the run's version makes it fail.
-                    await storage.save(run)
+                    await self._storage.save(run)
                 return True
         return bool(claim.run.revision)

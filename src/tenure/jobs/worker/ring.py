@@ -60,13 +60,12 @@ class Ring:
             self.refresher.request()
 
     async def _refresh(self) -> float:
-        storage = self._storage
         own = self._own
         if not own:
             return math.inf
-        found = await storage.index_page(queues.WORKERS, (queues.WORKERS, self._place, ""), 2)
+        found = await self._storage.index_page(queues.WORKERS, (queues.WORKERS, self._place, ""), 2)
         if len(found) < 2:
-            found += await storage.index_page(queues.WORKERS, ("", 0, ""), 1)
+            found += await self._storage.index_page(queues.WORKERS, ("", 0, ""), 1)
         if own != self._own:
             return 0.0
         names = [keys.worker_lease_name(each.key) for each in found]

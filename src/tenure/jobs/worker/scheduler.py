@@ -65,7 +65,6 @@ class ScheduleTimer:
 
     def ended(self, result: Tick | None) -> None:
         """Set the time of the next check. ``result`` is None after an error."""
-        plan = self._plan
         storage = self._storage
         now = storage.earliest()
         kind = None if result is None else result.outcome.kind
@@ -78,10 +77,10 @@ class ScheduleTimer:
         if result is None or (not result.again_at and kind in ("blocked", "not_now")):
             # A job with shared resources retries after the minimum delay, so that it rejoins their wait queue quickly.
             self._pause_s = next_backoff(0.0 if self.blocked and self._job.shares_resources else self._pause_s)
-            at = min(now + self._pause_s, plan.after(ms_of(now)) / 1000)
+            at = min(now + self._pause_s, self._plan.after(ms_of(now)) / 1000)
         elif at := result.again_at:
             self._pause_s = 0.0
-            at += plan.jitter_ms / 1000 * storage.random() + self._stagger_s(ms_of(at))
+            at += self._plan.jitter_ms / 1000 * storage.random() + self._stagger_s(ms_of(at))
         # A ``run_now`` request may have set an earlier time in the meantime.
         self.at = min(self.at, at)
 

@@ -78,11 +78,10 @@ class GrantRules:
 
         After a ``"held"`` or ``"queue"`` refusal, the request is in the queue if and only if ``wait`` is set.
         """
-        rules = self._rules
         clock = self._documents.clock
-        if grace_s := (yield from rules.grace.left()):
+        if grace_s := (yield from self._rules.grace.left()):
             return Refusal("grace", grace_s)
-        epoch = rules.grace.cleared
+        epoch = self._rules.grace.cleared
         try:
             done = yield from self._names.grow(request.name, functools.partial(self._grant, request, wait, epoch))
         except Blocked:
@@ -104,7 +103,7 @@ class GrantRules:
             yield from self.withdraw(request)
             return Refusal("again")
         end = done.began + request.spec.lease_ms / 1000
-        hold = Hold(request.name, entry, clock(), end, rules.deadline(done, end), done.epoch)
+        hold = Hold(request.name, entry, clock(), end, self._rules.deadline(done, end), done.epoch)
         if len(done.body.holders) > 1:
             hold.renewals_per_s = sum(
                 {each.node: 1 / each.renew_every for each in done.body.holders if each.renew_every}.values()
@@ -137,11 +136,10 @@ class GrantRules:
         A waiter measures a lease from the moment it first sees the latest renewal. The sooner it sees each renewal, the
         sooner it can take over after the lease really expires.
         """
-        documents = self._documents
-        seconds = min(documents.left(each.stamp) for each in body.holders)
+        seconds = min(self._documents.left(each.stamp) for each in body.holders)
         for each in body.holders:
             if each.renew_every and not each.revoked:
-                age_s = documents.approximate_age(each.stamp.store, each.stamp.wall) + each.stamp.seconds
+                age_s = self._documents.approximate_age(each.stamp.store, each.stamp.wall) + each.stamp.seconds
                 # Once the renewal is overdue, ``abs`` makes the polling interval double each time.
                 seconds = min(seconds, max(gap_s, abs(each.renew_every + RENEWAL_LAG_S - age_s)))
         return seconds

@@ -86,10 +86,9 @@ class Names:
     # In-memory edits.
 
     def add_event(self, body: NameBody, kind: EventKind, entry: StoredHolder, reason: str = "") -> None:
-        documents = self._documents
-        number = body.newest_event = documents.number_after(body.newest_event)
+        number = body.newest_event = self._documents.number_after(body.newest_event)
         version = version_in(read_metadata(entry.metadata.encode())) if kind == "granted" and entry.metadata else None
-        at = documents.time_in(body)
+        at = self._documents.time_in(body)
         if kind in ("expired", "vacated"):
             # Use the time at which the lease expired, because that may have gone unnoticed for a long time.
             at = max(body.at, min(at, entry.stamp.store))
