@@ -18,7 +18,7 @@ from tenure.core.limits import LEASE_MAX_MS
 from tenure.core.values import Outcome
 from tenure.electors.candidates.candidacy import CLAIM_TIMEOUT_S, TTL_S, Candidacy
 from tenure.electors.candidates.roster import read_candidates
-from tenure.electors.candidates.values import Candidates, ElectionResult, Strategy, checked
+from tenure.electors.candidates.values import Candidates, ElectionResult, Strategy, check_candidate
 from tenure.electors.leadership.campaign import Preference
 from tenure.electors.options import ElectionOptions
 from tenure.electors.reports.presence import ElectorUses
@@ -116,7 +116,7 @@ class CandidateMixin(ElectorBase):
         self._info = preference.candidate(
             self._coordinator.node_id if node_id is None else node_id, self.options.worker_version
         )
-        checked(self._info)
+        check_candidate(self._info)
         self._ttl_s = arguments.lease_ms(ttl, "ttl") / 1000
         self._claim_s = arguments.duration_ms(claim_timeout, "claim_timeout", 0, LEASE_MAX_MS) / 1000
         self._strategy = strategy
@@ -214,7 +214,7 @@ class StrategicLeaderElector(CandidateMixin, LeaderElector):
         """Return whom the strategy would elect and why, without acquiring a lease. Errors are as in ``candidates``."""
         return self._strategy.elect(self.candidates(name))
 
-    def _bound_acquire(self, full_name: str) -> Callable[[str], Lease | None]:
+    def _bound_acquire(self) -> Callable[[str], Lease | None]:
         return self._acquire
 
     def _acquire(self, full_name: str) -> Lease | None:

@@ -63,7 +63,7 @@ def roster_name(name: str) -> str:
 
 async def read_holders(requests: Requests, name: str) -> LeaderGroupState:
     """Read who holds ``name``. A consistent read would cost a Raft group a log entry for each poll."""
-    return await requests.wait(requests.backend.state(arguments.name(name), False, requests.timeout_s))
+    return await requests.state(arguments.name(name), consistent=False)
 
 
 async def read_candidates(coordinator: AnyCoordinator, name: str, timeout: float | None = None) -> Candidates:

@@ -111,7 +111,7 @@ class Strategy(Protocol):
     def elect(self, candidates: Candidates, /) -> ElectionResult: ...
 
 
-def checked_strategy(strategy: object) -> None:
+def check_strategy(strategy: object) -> None:
     """Raise UsageError unless ``strategy`` is an instance with an ``elect`` method."""
     if isinstance(strategy, type) or not callable(getattr(strategy, "elect", None)):
         shown = f"the class {strategy.__name__}" if isinstance(strategy, type) else type(strategy).__name__
@@ -121,7 +121,7 @@ def checked_strategy(strategy: object) -> None:
         )
 
 
-def checked(candidate: CandidateInfo) -> CandidateInfo:
+def check_candidate(candidate: CandidateInfo) -> None:
     """Validate the fields that a candidate supplies. Raises UsageError if one is invalid."""
     weight = candidate.weight
     rank = candidate.rank
@@ -137,4 +137,3 @@ def checked(candidate: CandidateInfo) -> CandidateInfo:
             f"reduce it to at most {CANDIDATE_METADATA_MAX_BYTES} bytes",
         )
     arguments.node_id(candidate.node_id)
-    return candidate

@@ -21,7 +21,7 @@ from tenure.core.values import WORKER_VERSION, Outcome
 from tenure.electors.candidates.candidacy import TTL_S, Candidacy
 from tenure.electors.candidates.ranking import is_random, is_standby, preemption_in, ranking
 from tenure.electors.candidates.roster import read_candidates
-from tenure.electors.candidates.values import CandidateInfo, Strategy, checked, checked_strategy
+from tenure.electors.candidates.values import CandidateInfo, Strategy, check_candidate, check_strategy
 from tenure.electors.options import ElectionOptions
 from tenure.electors.reports.presence import Participation
 from tenure.electors.reports.records import ElectionEntry, Handover, Term
@@ -55,7 +55,7 @@ class Preference:
     preempt_after: arguments.Seconds | None = None
 
     def __post_init__(self) -> None:
-        checked(self.candidate("-", None))
+        check_candidate(self.candidate("-", None))
         if self.strategy is None:
             for field, default in (("rank", 0), ("weight", 1), ("metadata", None), ("preempt_after", None)):
                 if getattr(self, field) != default:
@@ -64,7 +64,7 @@ class Preference:
                         f"pass a strategy such as tenure.strategic.RankedStrategy(), or omit {field}",
                     )
             return
-        checked_strategy(self.strategy)
+        check_strategy(self.strategy)
         if self.preempt_after_s is not None and is_random(self.strategy):
             raise UsageError(
                 f"preempt_after cannot be used with {type(self.strategy).__name__}, under which no candidate is better",

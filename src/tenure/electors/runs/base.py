@@ -115,7 +115,7 @@ class ElectorBase:
         """Create the state of a new run. Raises UsageError if the name is invalid."""
         return ElectorRun(self._full_name(name), self._listeners, self._uses)
 
-    def _bound_acquire(self, full_name: str) -> Callable[[str], Lease | None]:
+    def _bound_acquire(self) -> Callable[[str], Lease | None]:
         """Return ``Coordinator.acquire`` with this elector's options filled in.
 
         It is a ``partial`` because a Python wrapper could be interrupted by Ctrl-C after the lease was granted.

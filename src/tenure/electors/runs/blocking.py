@@ -206,7 +206,7 @@ class Leading(Generic[L]):
 
 def _acquire(elector: LeadingMixin, run: ElectorRun[T], granted: list[Lease | None]) -> bool:
     """Ask for the lease, append the answer to ``granted``, and return whether the work may begin."""
-    acquire = elector._bound_acquire(run.name)
+    acquire = elector._bound_acquire()
     # This is ``granted.append(acquire(run.name))`` in C code, so Ctrl-C cannot drop the lease before it is stored.
     granted.extend(map(acquire, (run.name,)))
     lease = granted[0]
