@@ -18,7 +18,7 @@ from tenure.jobs.admin import bulk, status
 from tenure.jobs.admin.status import RunState, group_failures
 from tenure.jobs.model.records import Registration, State
 from tenure.jobs.model.states import AGAIN
-from tenure.jobs.model.times import ms_of, run_id
+from tenure.jobs.model.times import ms_of, parse_time, run_id
 from tenure.jobs.storage import JobStorage, listing, run_key
 from tenure.jobs.transactions.outbox import OutboxMover
 from tenure.runtime.errors import UsageError
@@ -33,8 +33,7 @@ _UNITS_S: Final = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86_400}
 def aware_time(text: str, flag: str) -> datetime:
     hint = "for example, 2026-01-01T02:00:00Z or 2026-01-01T03:00:00+01:00"
     try:
-        # Python 3.10 does not accept the suffix Z. Messages print times with the suffix UTC.
-        found = datetime.fromisoformat(text.replace(" UTC", "Z").replace("Z", "+00:00"))
+        found = parse_time(text)
     except ValueError:
         raise UsageError(f"{flag} must be a time in ISO 8601 format, got {text!r}", hint) from None
     if found.tzinfo is None:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from datetime import datetime
 from typing import Any
 
 from tenure._coordinator import AsyncCoordinator
 from tenure.jobs.admin.recovery import EFFECTS, STOP_ORIGINAL, affected_jobs, held_work, summary
+from tenure.jobs.model.times import parse_time
 from tenure.jobs.storage import JobStorage
 from tenure.runtime.errors import UsageError
 
@@ -25,8 +25,7 @@ async def answer(coordinator: AsyncCoordinator, params: dict[str, Any]) -> dict[
     try:
         id = int(params["id"])
         text = params["restored_to"]
-        # Python 3.10 does not accept the suffix Z. Messages print times with the suffix UTC.
-        restored_to = datetime.fromisoformat(text.replace(" UTC", "Z").replace("Z", "+00:00")) if text else None
+        restored_to = parse_time(text) if text else None
     except ValueError:
         raise UsageError("id must be a number, and restored_to a time such as 2026-01-01T02:00:00Z") from None
     await coordinator.jobs.answer_incident(params["answer"], restored_to=restored_to, id=id)

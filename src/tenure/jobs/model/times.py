@@ -123,6 +123,12 @@ def at(ms: int) -> datetime:
     return EPOCH + timedelta(milliseconds=min(max(ms, 0), _LATEST_MS))
 
 
+def parse_time(text: str) -> datetime:
+    """Parse an ISO 8601 time that an operator has typed, or raise ValueError."""
+    # Python 3.10 does not accept the suffix Z. Messages print times with the suffix UTC.
+    return datetime.fromisoformat(text.replace(" UTC", "Z").replace("Z", "+00:00"))
+
+
 def ms_of(seconds: float) -> int:
     return round(seconds * 1000)
 
