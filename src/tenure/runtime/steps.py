@@ -1,6 +1,7 @@
 """Helpers for sharing logic between a blocking class and its asyncio version.
 
-Write the logic once as a coroutine, and pass the result of each coordinator call through ``settled``.
+Write the logic once as a coroutine. It waits for the backend with ``Requests``, and passes the result of any other
+call that may be blocking or awaitable, such as one to a database driver, through ``settled``.
 """
 
 from __future__ import annotations
