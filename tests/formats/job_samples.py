@@ -112,7 +112,7 @@ SAMPLES: list[Stored] = [
         30.0,
         "item",
     ),
-    r.Control([r.Pause(100, 200), r.Pause(900)], 2, 3000, ["night"], [100], 4.5),
+    r.Control([r.Pause(100, 200), r.Pause(900)], 2, 3000, ["night"], [100]),
     r.Cursor(1000, 2000, 3000, "night", [r.Skip(100, 200, "paused", 0.5, True)], 900, 1100, 50),
     r.JobHistory([SUMMARY], r.Streak(2, FAILURE, r.Failure(10.5, "again"), over=True), 11.5, 1000, 1.25),
     r.Swept(12.5, 2.5),

@@ -17,8 +17,6 @@ pytestmark = [pytest.mark.quick, pytest.mark.shows("K13")]
 
 # Writes since 100 may be lost, the event is at 200, the operator says 150, and does so at 300.
 LOSS = Loss(100.0, 200.0, 50)
-RETENTION = 1000.0
-SCANNED_AT = 400.0
 
 
 def after(answer: Answer, *losses: Loss, log: IncidentLog | None = None, now: float = 300.0) -> IncidentLog:
@@ -58,7 +56,7 @@ RUNS = {
     "item-old-loop": run(500, 49, "run"),
     "item-new-loop": run(350, 70, "run"),
     "first-scan": run(350, 70, "item"),
-    "second-scan": run(450, 80, "item"),
+    "second-scan": run(450, 80, "item", unscanned_ms=350_000),
     "schedule": run(10, 49, single_attempt=True),
 }
 # A number is the time since which the run's steps may have been executed, and a dash means that it is not affected.
@@ -80,14 +78,14 @@ new-row        -      -          -             -         -         -
 item-old-loop  120    hold       -             150       150       cancel
 item-new-loop  -      -          -             -         -         -
 first-scan     100    hold       -             150       150       -
-second-scan    100    hold       -             -         -         -
+second-scan    120    hold       -             -         -         -
 schedule       hold   hold       -             fail      fail      cancel
 """
 HEADER, *ROWS = (line.split() for line in TABLE.strip().splitlines())
 
 
-def outcome(run: StoredRun, known: Incidents, scanned_at: float = SCANNED_AT) -> str:
-    exposed = incidents.exposure(run, known, scanned_at, RETENTION)
+def outcome(run: StoredRun, known: Incidents) -> str:
+    exposed = incidents.exposure(run, known)
     if (verdict := incidents.verdict(exposed, single_attempt=run.origin.single_attempt)) != "call":
         return verdict
     lost = incidents.lost_call(exposed, 0.0)
@@ -98,17 +96,6 @@ def outcome(run: StoredRun, known: Incidents, scanned_at: float = SCANNED_AT) ->
 @pytest.mark.parametrize("row", ROWS, ids=lambda row: row[0])
 def test_run_in_every_situation(row: list[str]) -> None:
     assert [outcome(RUNS[row[0]], SITUATIONS[name]) for name in HEADER[1:]] == row[1:]
-
-
-def test_new_items_are_affected_for_at_most_the_retention_if_no_scan_finishes() -> None:
-    known = SITUATIONS["restored"]
-    assert [outcome(run(created, 80, "item"), known, 0.0) for created in (1300, 1301)] == ["150", "-"]
-
-
-def test_only_the_first_loop_that_began_after_the_answer_is_the_full_scan() -> None:
-    cases = [("restored", 0, 300), ("restored", 0, 299), ("restored", 301, 350), ("open", 0, 300)]
-    found = [incidents.is_first_scan(SITUATIONS[name], scanned_at, began) for name, scanned_at, began in cases]
-    assert found == [True, False, False, False]
 
 
 def test_second_event_widens_the_open_incident_and_changes_its_id() -> None:

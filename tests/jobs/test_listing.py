@@ -161,12 +161,13 @@ def test_failure_that_is_only_kept_as_an_example_is_shown(
     monkeypatch.setattr(sweep, "DETAILS_KEPT", 0)
     job = tenure.job(tenure_fake, "job", each=pages([1]), once_per="run")(bill)
     job.run("a")
-    tenure_fake.jobs.cancel("job", "a:1")
+    tenure_fake.jobs.retry("job", "a:1")
+    tenure.job(tenure_fake, "job", each=pages([1]), once_per="run")(print).run("a")
     sweep_now(job)
     assert stored(tenure_fake, "a:1").stub
     for state in (tenure_fake.jobs.run("job", "a:1"), tenure_fake.jobs.item("job", 1)):
         assert state is not None
-        assert (state.id, state.state, "in bill" in str(state.traceback)) == ("a:1", "cancelled", True)
+        assert (state.id, state.state, "in bill" in str(state.traceback)) == ("a:1", "done", True)
 
 
 def test_limited_list_of_failures_reads_only_recent_runs(tenure_fake: FakeCoordinator) -> None:

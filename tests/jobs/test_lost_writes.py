@@ -245,6 +245,22 @@ def test_items_without_an_outcome_are_in_doubt_until_one_full_scan(tenure_fake: 
     assert (states(tenure_fake), service.effects) == ({"first:1": "in_doubt"}, {1: 1, 2: 1})
 
 
+@pytest.mark.parametrize(("wait_s", "state"), [(90, "in_doubt"), (110, "done")])
+def test_without_a_schedule_only_a_later_loop_or_the_retention_clears_new_items(
+    tenure_fake: FakeCoordinator, wait_s: int, state: str
+) -> None:
+    items: list[int] = []
+    declare = tenure.job(tenure_fake, "job", each=pages(items), once_per="item", retention=100)
+    job = declare(lambda run, item: run.step("charge", str))
+    (backup := Backup(tenure_fake)).restore(answer=False)
+    job.run("before the answer")
+    backup.answer()
+    tenure_fake.clock.advance(wait_s)
+    items.append(1)
+    job.run("a")
+    assert tenure_fake.jobs.run("job", "a:1").state == state
+
+
 def monthly(times: Timeline, service: Service, customers: int = 2, steps: tuple[str, ...] = ("charge",)) -> Any:
     """Define a loop that returns the invoices of all periods so far. Its steps have no keys."""
 

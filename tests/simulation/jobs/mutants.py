@@ -44,8 +44,8 @@ async def _no_incidents(*_: object, for_schedule: bool = False) -> incidents.Inc
     return incidents.Incidents()
 
 
-def _only_items_of_affected_loops(run: StoredRun, period: Any, *_: float, real: Any = incidents._exposed_since) -> Any:
-    return real(run, period, 0.0, -math.inf)
+def _only_items_of_affected_loops(run: StoredRun, period: Any, real: Any = incidents._exposed_since) -> Any:
+    return real(replace(run, item=run.item and replace(run.item, once_per="run")), period)
 
 
 async def _move_cursor_first(loop: Loop) -> None:

@@ -17,9 +17,10 @@ from typing import Any, Final, Literal
 from tenure.jobs.attempt.calls import next_page
 from tenure.jobs.attempt.claim import EndAttempt
 from tenure.jobs.attempt.supervisor import CallSupervisor
-from tenure.jobs.model import incidents, states
+from tenure.jobs.model import states
 from tenure.jobs.model.codec import size_of
 from tenure.jobs.model.records import Cursor, JobHistory, LoopProgress, StoredRun, Swept
+from tenure.jobs.model.times import ms_of
 from tenure.jobs.model.values import Item, as_item, item_text
 from tenure.jobs.storage import ID_MAX_CHARACTERS, capacity, key_of, keys, queues
 from tenure.jobs.sweep import SEEN_RESOLUTION, outcomes_since, retained_since
@@ -70,8 +71,6 @@ class Loop:
         self._to_create: deque[StoredRun] = deque()
         self._met: dict[Item, Meeting] = {}
         self._resumed = set(self._unread)
-        # The cancelled items that a rerun is about to continue, and that an earlier pass has counted.
-        self._counted: set[Item] = set()
         self._reads_first = self.progress.once_per == "item" or self.progress.rerun_at is not None
         self._epoch = self._current_epoch()
         self._batch_began = supervisor.clock()
@@ -92,7 +91,8 @@ class Loop:
 
     def created(self, run: StoredRun) -> None:
         assert run.item is not None
-        self._met[run.item.value] = "counted" if run.item.value in self._counted else "started"
+        is_counted = (run.work.attempt > 1 or run.work.key_salt) and self.progress.has_counted(run.item.value)
+        self._met[run.item.value] = "counted" if is_counted else "started"
         states.progressed(self._run)
 
     def conflicted(self, run: StoredRun) -> None:
@@ -105,11 +105,10 @@ class Loop:
 
     async def before_items(self) -> None:
         """Move the loop's deaths to its progress, so that they can slow it down but cannot fail it."""
-        work = self._run.work
         progress = self.progress
-        if work.deaths:
-            progress.deaths = progress.deaths + work.deaths
-            work.deaths = 0
+        if self._run.work.deaths:
+            progress.deaths += self._run.work.deaths
+            self._run.work.deaths = 0
             if progress.deaths >= PAUSE_AFTER_DEATHS:
                 delay_s = self._job.retry.delay_after_deaths(progress.deaths, self._storage.random())
                 raise self.postponed(f"{progress.deaths} workers in a row have died during its items", delay_s)
@@ -126,9 +125,11 @@ class Loop:
             await self._storage.record_history(job.name)
             history = await self._storage.read(JobHistory, job.name) or JobHistory()
             self._run.outcomes_since = self._run.outcomes_since or outcomes_since(job, history, self._storage.latest())
-            if job.plan is not None:
-                scanned_ms = history.scanned_ms or (await self._storage.read(Cursor, job.name) or Cursor()).began_ms
-                self._run.origin.unscanned_ms = job.plan.after(scanned_ms) if scanned_ms else None
+            scanned_ms = history.scanned_ms or (await self._storage.read(Cursor, job.name) or Cursor()).began_ms
+            # Without a schedule, a loop can begin at any time, but no outcome is remembered beyond the retention.
+            began = [each.began or 0.0 for each in history.runs if each.state == "done"]
+            unscheduled_ms = ms_of(max([self._storage.earliest() - job.retention, *began])) - 1
+            self._run.origin.unscanned_ms = job.plan.after(scanned_ms) if job.plan and scanned_ms else unscheduled_ms
 
     async def check_once_per(self) -> None:
         """Wait while items are open under the other ``once_per``, because this loop would not recognize them.
@@ -141,10 +142,9 @@ class Loop:
             return
         # An item that moves from one queue to another is running in between.
         for state in ("ready", "running", *queues.FAILING, "running"):
-            queue = queues.of_state(state, job.name, "item")
-            for first in await self._storage.index_page(queue, (queue, 0, ""), 1):
-                if keys.is_once_per_item(first.key) != (once_per == "item"):
-                    raise self.postponed(ONCE_PER_CHANGED, RECHECK_S)
+            key = await self._storage.first_key(state, job.name, "item")
+            if key and keys.is_once_per_item(key) != (once_per == "item"):
+                raise self.postponed(ONCE_PER_CHANGED, RECHECK_S)
         job.checked_once_per = once_per
 
     async def finish(self) -> None:
@@ -155,21 +155,14 @@ class Loop:
         if self._met:
             await self._save()
 
-    async def note_full_scan(self) -> None:
-        """Record that every item has a run, which lets older items expire and can end the effect of an incident."""
-        storage = self._storage
+    def note_full_scan(self) -> None:
+        """Record that every item has a run, which lets the items that this loop has not met expire."""
         run = self._run
-        if self.progress.once_per != "item":
-            return
-        if self.progress.items:
+        if self.progress.once_per == "item" and self.progress.items:
             # The end of an item is rounded to a millisecond.
             run.outcomes_since = retained_since(self._job, run.created) if self.progress.skipped else run.created - 1e-3
             if self._job.plan is None or (run.origin.due_ms and not run.origin.requested and not run.origin.made_up):
                 self.progress.met_since = run.outcomes_since
-        if run.origin.unscanned_ms is None and await storage.knows_losses():
-            scanned_at = storage.control(run.job).scanned_at
-            if incidents.is_first_scan(await storage.incidents(), scanned_at, run.execution.began or 0.0):
-                await storage.change_control(run.job, lambda control: setattr(control, "scanned_at", storage.latest()))
 
     async def _next_batch(self, least: int) -> None:
         if self._resumed:
@@ -276,8 +269,6 @@ class Loop:
         is_own = found.instance == run.instance or (per_item and keys.loop_slot(found) == keys.loop_slot(run))
         is_new = is_own and item in self._resumed and found.created >= (self.progress.rerun_at or 0.0)
         if found.item is not None and found.item.released and (per_item or is_own) and not is_new:
-            if self.progress.has_counted(item):
-                self._counted.add(item)
             # Resolutions and the rows of transactional steps belong to the old instance.
             run.revision = found.revision
             run.instance = found.instance

@@ -191,7 +191,7 @@ async def execute(
     try:
         # The store may have lost writes between the read and the claim.
         known = await storage.incidents(for_schedule=job.single_attempt)
-        claim.exposure = incidents.exposure(run, known, storage.control(job.name).scanned_at, job.retention)
+        claim.exposure = incidents.exposure(run, known)
         supervisor = CallSupervisor(claim, runner)
         if (ended := await _call(supervisor, loop_body)) is None:
             succeeded()
@@ -205,7 +205,7 @@ async def execute(
         if not run.finished and run.work.open_step():
             # If the pending step's outcome was reported while this worker held the run, it was not applied.
             await storage.wake_if_resolved(claim.key)
-        if run.finished and run.origin.due_ms is not None and run.item is None:
+        if run.finished and run.item is None and (run.origin.due_ms is not None or job.once_per == "item"):
             await storage.record_history(job.name)
     return ended
 

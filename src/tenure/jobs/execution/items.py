@@ -23,7 +23,7 @@ from tenure.jobs.attempt.rescue import rescue_all
 from tenure.jobs.attempt.runners import UNWIND_S, Runner
 from tenure.jobs.attempt.supervisor import CallSupervisor, wait_for
 from tenure.jobs.definition import Definition
-from tenure.jobs.execution.executor import Disposition, Outcome, check_claimable, claim_run, execute, may_claim
+from tenure.jobs.execution.executor import Disposition, Outcome, check_claimable, claim_run, execute
 from tenure.jobs.model import states
 from tenure.jobs.model.brake import PAUSE_MAX_S, Brake
 from tenure.jobs.model.records import Cursor, StoredRun, describe
@@ -75,7 +75,7 @@ class _Retries:
     def __init__(self, job: Definition, worker: Worker) -> None:
         self._job = job
         self._worker = worker
-        self._leases: list[AnyLease] = []
+        self.leases: list[AnyLease] = []
         self._stored: Brake | None = None
         self.brake = Brake()
         self.ends_at = job.io.now()
@@ -89,9 +89,8 @@ class _Retries:
     async def take(self, wanted: int, busy: int) -> list[StoredRun]:
         job = self._job
         self.ask_at = job.io.now() + RETRY_POLL_S
-        if not (due := job.due_queues("item")) or not await self._may_take():
-            return []
-        if (limit := self.brake.allowed(wanted, busy)) <= 0:
+        due = job.due_queues("item")
+        if not due or not await self._may_take() or (limit := self.brake.allowed(wanted, busy)) <= 0:
             return []
         (taken,) = await job.io.take([Want("", due, job.version, limit)])
         self.due_at = job.io.now() + taken.next_in_s
@@ -100,10 +99,10 @@ class _Retries:
 
     async def _may_take(self) -> bool:
         job = self._job
-        if not job.resources and all(lease.confidence == "lost" for lease in self._leases):
+        if not job.resources and all(lease.confidence == "lost" for lease in self.leases):
             if (lease := await job.io.acquire(keys.retries_lease_name(job.name), job.lease_time)) is None:
                 return False
-            self._leases.append(lease)
+            self.leases.append(lease)
         if self._stored is None:
             self._stored = await job.io.read(Brake, job.name) or Brake()
             self.brake = replace(self._stored, until=max(self._stored.until, self.brake.until))
@@ -121,23 +120,7 @@ class _Retries:
             found = await job.io.read(Brake, job.name) or Brake()
             merged = replace(self.brake if self._stored else found, until=max(found.until, self.brake.until))
             is_saved = await job.io.write(job.name, replace(merged, revision=found.revision))
-        await job.io.for_each(self._leases, job.io.release)
-
-    def close(self) -> None:
-        release_all_soon(self._leases)
-
-
-async def _is_loop_due(job: Definition) -> bool:
-    # A loop moves through these queues in this order.
-    for state in ("waiting", "ready", "running"):
-        queue = queues.of_state(state, job.name, "run")
-        for first in await job.io.index_page(queue, (queue, 0, ""), 1):
-            # A ready loop may itself be waiting for the space that the retries will free.
-            is_held = state == "ready" and job.starts_only_retries
-            is_due = first.time <= queues.micros(job.io.now()) if state == "waiting" else not is_held
-            if is_due and any(may_claim(job, run) for run in readable_runs([(first.key, first.record)])):
-                return True
-    return False
+        await job.io.for_each(self.leases, job.io.release)
 
 
 async def _is_time_due(job: Definition, *, after_loop: bool) -> bool:
@@ -189,7 +172,7 @@ class Items:
             await loop.note_earlier_loops()
             await loop.check_once_per()
             await self._run_on_own_threads(loop)
-            await loop.note_full_scan()
+            loop.note_full_scan()
         except EndAttempt as ended:
             return ended
         except CoordinationError as error:
@@ -225,7 +208,7 @@ class Items:
             await self._abort(error)
             raise
         finally:
-            self._retries.close()
+            release_all_soon(self._retries.leases)
             is_closed = self._threads.close() if self._threads is not self._runner else None
         for _ in range(round(UNWIND_S / CLOSE_POLL_S)):
             if is_closed is None or is_closed():
@@ -341,7 +324,8 @@ class Items:
         await self._storage.refresh_controls(self._worker.controls_age_s)
         if (now := self._storage.now()) >= self._look_for_loop_at:
             self._look_for_loop_at = now + RETRY_POLL_S
-            if await _is_loop_due(self._job):
+            (loops,) = await self._storage.take([Want("", self._job.due_queues("run"), self._job.version, 0)])
+            if loops.next_in_s <= 0 or await self._storage.first_key("running", self._job.name, "run"):
                 return True
         return not self._worker.accepts_work(self._job) or not self._holds_leases()
 

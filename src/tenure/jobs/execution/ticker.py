@@ -34,7 +34,7 @@ from tenure.jobs.model.records import (
     StoredRun,
 )
 from tenure.jobs.model.times import Plan, ms_of, run_id
-from tenure.jobs.storage import JobStorage, queues, run_key
+from tenure.jobs.storage import JobStorage, run_key
 from tenure.jobs.sweep import outcomes_since
 from tenure.runtime import logs
 from tenure.runtime.errors import VersionConflictError
@@ -227,14 +227,10 @@ async def _next(job: Definition, waiting_since_ms: int) -> tuple[Cursor, StoredR
         assert job.plan is not None
         # A release with a different schedule may have written ``next_ms``, so check that it is still correct.
         current = cursor.revision and not decision.skipped and cursor.next_ms == job.plan.after(cursor.last_ms)
-        if run is not None or current or await _has_running_items(job) or await _advance(job, cursor, decision, None):
+        # Running items may be retries, whose worker will keep the times that they delay from being skipped.
+        stays = run is not None or current or (job.each and await job.io.first_key("running", job.name, "item"))
+        if stays or await _advance(job, cursor, decision, None):
             return cursor, run
-
-
-async def _has_running_items(job: Definition) -> bool:
-    """Such items may be retries, whose worker will keep the times that they delay from being skipped."""
-    queue = queues.of_state("running", job.name, "item")
-    return job.each is not None and bool(await job.io.index_page(queue, (queue, 0, ""), 1))
 
 
 async def _decide(job: Definition, waiting_since_ms: int) -> tuple[Cursor, Decision, StoredRun | None]:

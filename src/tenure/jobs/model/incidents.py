@@ -115,28 +115,20 @@ def answered(log: IncidentLog, losses: Sequence[Loss], answer: Answer, since: fl
 # Decisions about one run.
 
 
-def exposure(run: StoredRun, incidents: Incidents, scanned_at: float, retention: float) -> list[LostPeriod]:
-    """Return the periods in which the run may have been executed without a record, each narrowed to this run.
-
-    ``scanned_at`` is the job's ``Control.scanned_at``.
-    """
+def exposure(run: StoredRun, incidents: Incidents) -> list[LostPeriod]:
+    """Return the periods in which the run may have been executed without a record, each narrowed to this run."""
     return [
         replace(period, since=since)
         for period in incidents.periods
-        if (since := _exposed_since(run, period, scanned_at, retention)) is not None
+        if (since := _exposed_since(run, period)) is not None
     ]
 
 
-def _exposed_since(run: StoredRun, period: LostPeriod, scanned_at: float, retention: float) -> float | None:
+def _exposed_since(run: StoredRun, period: LostPeriod) -> float | None:
     origin = run.origin
     is_known_copy = period.copy and period.ended < math.inf
-    if run.item is not None and run.item.once_per == "item" and not is_known_copy:
-        # A lost loop may have processed the item. A schedule tells when there can have been one.
-        if origin.unscanned_ms is None:
-            if run.created <= min(period.ended + retention, scanned_at if scanned_at > period.ended else math.inf):
-                return period.since
-        elif origin.unscanned_ms / 1000 <= period.ended:
-            return max(period.since, min(origin.unscanned_ms / 1000, run.item.loop_created))
+    if run.item and run.item.once_per == "item" and origin.unscanned_ms / 1000 <= period.ended and not is_known_copy:
+        return max(period.since, min(origin.unscanned_ms / 1000, run.item.loop_created))
     # The original may have been serving until the answer, but no longer.
     if origin.delayed_until > period.ended and not is_known_copy:
         return None
@@ -169,8 +161,3 @@ def lost_call(exposed: Sequence[LostPeriod], checked_until: float) -> LostPeriod
     """Return the period in which a step must be assumed to have made a call, unless it has already assumed that."""
     periods = [period for period in exposed if checked_until < period.ended < math.inf]
     return _merged(periods) if periods else None
-
-
-def is_first_scan(incidents: Incidents, scanned_at: float, began: float) -> bool:
-    """Return whether a loop that began at this time is its job's first to see all items since the latest answer."""
-    return incidents.open is None and bool(incidents.answered) and scanned_at <= incidents.answered[-1].ended <= began

@@ -167,7 +167,8 @@ class Origin(Group):
         outbox_written: when the outbox row was inserted, for a run that was submitted in a transaction.
         delayed_until: the earliest start of a run that was submitted with a delay, or 0.
         traceparent: the W3C trace context in which the run was submitted.
-        unscanned_ms: for a loop and its items, the first scheduled time after ``JobHistory.scanned_ms`` when it began.
+        unscanned_ms: for a loop and its items, the earliest time at which a lost loop can have processed an item that
+            has no run. See ``Loop.note_earlier_loops``.
     """
 
     loop: bool | None = False
@@ -180,7 +181,7 @@ class Origin(Group):
     delayed_until: float = 0.0
     traceparent: str | None = None
     made_up: bool = False
-    unscanned_ms: int | None = None
+    unscanned_ms: int = 0
 
 
 @dataclass
@@ -441,7 +442,6 @@ class Control(Stored):
         make_up_ms: the times that ``run_now`` was asked to make up. Only those that are still skipped count.
         cancelling: the keys of runs that their workers should cancel, because the operator's own write kept conflicting
             with the worker's.
-        scanned_at: when the first loop with ``once_per="item"`` after the answer to an incident reached its last item.
     """
 
     pauses: list[Pause] = field(default_factory=list)
@@ -449,7 +449,6 @@ class Control(Stored):
     requested_ms: int = 0
     cancelling: list[str] = field(default_factory=list)
     make_up_ms: list[int] = field(default_factory=list)
-    scanned_at: float = 0.0
 
     @property
     def paused_since_ms(self) -> int | None:

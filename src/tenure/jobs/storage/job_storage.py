@@ -211,6 +211,11 @@ class JobStorage(BackendAccess):
             for run in readable_runs((each.key, each.record) for each in page):
                 yield run
 
+    async def first_key(self, state: str, job: str, kind: queues.RunKind) -> str | None:
+        """Return the key of the job's first open run or item in this state, if there is one."""
+        queue = queues.of_state(state, job, kind)
+        return next((each.key for each in await self.index_page(queue, (queue, 0, ""), 1)), None)
+
     async def item_runs(self, job: str, item: str) -> list[StoredRun]:
         """Return the stored runs of the item with this ``item_text``."""
         return [decode_run(key, record) for key, record in await self._records(keys.item_prefix(job, item))]
