@@ -132,6 +132,43 @@ def test_done_item_is_only_repeated_with_again(coordinator: tenure.Coordinator, 
                 coordinator.jobs.retry("job", done.id, again=again)
 
 
+def test_again_repeats_a_step_that_has_returned_a_decline(tenure_local: tenure.Coordinator) -> None:
+    answers = ["declined", "paid"]
+
+    @tenure.job(tenure_local, "job", each=pages([1]), once_per="item")
+    def job(run: Run, item: int) -> None:
+        if run.step("charge", lambda key: answers.pop(0)) == "declined":
+            raise tenure.Cancel("card declined")
+
+    assert [job.run(id).item_counts for id in "ab"] == [ItemCounts(cancelled=1)] * 2
+    tenure_local.jobs.retry("job", "b:1", again=True)
+    assert job.run("c").item_counts == ItemCounts(done=1)
+
+
+def test_again_does_not_forget_an_unknown_call(tenure_local: tenure.Coordinator) -> None:
+    shop = Shop()
+    shop.errors = [TimeoutError()]
+    assert shop.job(tenure_local).run("a").item_counts == ItemCounts(cancelled=1)
+    with pytest.raises(tenure.UsageError, match="outcome is unknown"):
+        tenure_local.jobs.retry("job", "a:1", again=True)
+
+
+def test_cancel_before_a_step_does_not_hide_its_unknown_call(tenure_local: tenure.Coordinator) -> None:
+    shop = Shop(declines=False)
+    shop.errors = [TimeoutError()]
+
+    @tenure.job(tenure_local, "job", **QUICK)
+    def job(run: Run) -> None:
+        if shop.answers:
+            raise tenure.Cancel("the order was withdrawn")
+        run.step("charge", shop.charge, key_ttl=DAY)
+
+    job.run("a")
+    assert job.run("a").state == "in_doubt"
+    tenure_local.jobs.resolve("job", "a", done=True)
+    assert job.run("a").state == "cancelled"
+
+
 def test_new_keys_survive_a_death_and_a_decline(tenure_local: tenure.Coordinator) -> None:
     shop = Shop()
     job = shop.job(tenure_local)

@@ -11,6 +11,7 @@ import pytest
 
 import tenure
 from tenure.core.backend import Write
+from tenure.core.values import Record
 from tenure.jobs import NotDone, Run
 from tenure.jobs.admin.recovery import affected_jobs
 from tenure.jobs.model.states import HELD
@@ -21,11 +22,17 @@ from tenure.runtime.steps import without_loop
 from tenure.testing import Crash, FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import DAY, Service, only, pages, states, stepping
 from tests.jobs.support_schedules import KINDS, NEVER, PERIOD, Timeline, outcomes, periodic, problem_ids
-from tests.support.losses import open_incident
+from tests.support.losses import declare_restore, open_incident
 
 pytestmark = [pytest.mark.quick, pytest.mark.shows("K13")]
 
 RUNS = ("job/run/", "job/item/")
+
+
+def write_back(fake: FakeCoordinator, records: dict[str, Record]) -> None:
+    for key, record in records.items():
+        position = queues.position_of(decode_run(key, record), 0.0) if key.startswith(RUNS) else None
+        without_loop(JobStorage(fake)._write(Write(key.encode(), record.value, None, None, position=position)))
 
 
 class Backup:
@@ -41,9 +48,7 @@ class Backup:
         fake.clock.advance(1)
         for key, _ in list(fake.records.list("job/")):
             fake.records.delete(key)
-        for key, record in self._records.items():
-            position = queues.position_of(decode_run(key, record), 0.0) if key.startswith(RUNS) else None
-            without_loop(JobStorage(fake)._write(Write(key.encode(), record.value, None, None, position=position)))
+        write_back(fake, self._records)
 
     def restore(self, *, answer: bool = True, copy: bool = False) -> None:
         self.put_back()
@@ -317,6 +322,80 @@ def test_items_of_a_lost_loop_are_suspect_until_a_scheduled_loop_is_done(
     work(job, PERIOD)
     assert list(service.effects.values()) == [1] * 6
     assert list(states(tenure_fake).values()) == ["in_doubt"] * (4 if next_loop == "later time" else 2)
+
+
+def invoicing(fake: FakeCoordinator, service: Service, unpaid: list[int], **options: Any) -> tenure.jobs.Job:
+    options = {"once_per": "item", **options}
+
+    @tenure.job(fake, "job", each=lambda run, after: [] if after else unpaid, **options)
+    def job(run: Run, invoice: int) -> None:
+        run.step("charge", functools.partial(service.charge, invoice))
+
+    return job
+
+
+@pytest.mark.shows("M18")
+@pytest.mark.parametrize("events", ["change, incident", "incident, change", "change, loop, incident"])
+def test_new_schedule_only_counts_from_when_it_can_have_begun(tenure_fake: FakeCoordinator, events: str) -> None:
+    service = Service()
+    Timeline(tenure_fake, 10 * PERIOD)
+    work(invoicing(tenure_fake, service, [1], every=10 * PERIOD), 12 * PERIOD)
+    changed = invoicing(tenure_fake, service, [2], every=PERIOD)
+    backup = Backup(tenure_fake)
+    for event in events.split(", "):
+        if event == "incident":
+            (backup if "loop" in events else Backup(tenure_fake)).restore()
+        else:
+            work(changed, PERIOD if event == "loop" else 0)
+    work(changed, PERIOD)
+    assert (service.effects, list(states(tenure_fake).values())) == ({1: 1, 2: 1}, ["in_doubt"] * ("loop" in events))
+
+
+@pytest.mark.shows("M18")
+def test_change_of_once_per_does_not_revive_an_old_incident(tenure_fake: FakeCoordinator) -> None:
+    Timeline(tenure_fake)
+    work(invoicing(tenure_fake, service := Service(), [1], every=PERIOD, once_per="run"), PERIOD)
+    Backup(tenure_fake).restore()
+    work(invoicing(tenure_fake, service, [2], every=PERIOD), PERIOD)
+    assert service.effects == {1: 1, 2: 1}
+
+
+def test_restore_to_before_the_first_start_makes_items_suspect(tenure_fake: FakeCoordinator) -> None:
+    Timeline(tenure_fake)
+    backup = Backup(tenure_fake)
+    work(invoicing(tenure_fake, service := Service(), [1], every=PERIOD), PERIOD)
+    backup.restore()
+    work(invoicing(tenure_fake, service, [1], every=PERIOD), PERIOD)
+    assert (service.effects, list(states(tenure_fake).values())) == ({1: 1}, ["in_doubt"])
+
+
+def test_loop_notices_that_the_attempt_of_a_resumed_item_was_lost(
+    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The failover brings back the cancelled item, and loses no write of the loop."""
+    charges: list[str] = []
+    declined: dict[str, Record] = {}
+    times = Timeline(tenure_fake)
+
+    def charge(key: str) -> None:
+        if not declined:
+            raise tenure.Cancel("card declined")
+        charges.append(key)
+        if len(charges) == 1:
+            write_back(tenure_fake, declined)
+            monkeypatch.setattr(tenure_fake._backend, "epoch_changes", lambda: 1)
+            open_incident(tenure_fake, times.now() - 1)
+
+    @tenure.job(tenure_fake, "job", every=PERIOD, each=pages([1]), once_per="item")
+    def job(run: Run, invoice: int) -> None:
+        run.step("charge", charge)
+
+    work(job, PERIOD)
+    declined.update(tenure_fake.records.list("job/item/"))
+    work(job, PERIOD)
+    declare_restore(tenure_fake.jobs)
+    work(job, PERIOD)
+    assert (len(charges), list(states(tenure_fake).values())) == (1, ["in_doubt"])
 
 
 @pytest.mark.shows("M19")

@@ -281,7 +281,7 @@ class AsyncJobs:
         Args:
             version: reassign the run to this version of the job, for example after a rollback.
             force: retry a failed loop with ``once_per="item"`` even if it may repeat items that have expired.
-            again: for a done item with ``once_per="item"``, such as a payment that was returned. The next loop that
+            again: for a done or cancelled item with ``once_per="item"``, such as a returned payment. The next loop that
                 meets the item repeats all of its steps with new keys. Until then, the item is ``"cancelled"``.
 
         Raises:

@@ -101,7 +101,7 @@ def _effect_on(job: JobStatus, now_ms: int) -> str:
     count = sum(run.origin.delayed_until * 1000 <= now_ms for run in job.open) + job.unread.total()
     work = [f"up to {count} open run{'s' * (count != 1)}"] * bool(count) + ["its runs that are due"] * is_due
     if about.once_per == "item":
-        if about.times is None or not (scanned_ms := job.history.scanned_ms or job.cursor.began_ms):
+        if about.times is None or not (scanned_ms := job.cursor.scanned_ms(job.history)):
             work.append("all new items, until a loop is done or the retention has passed")
         elif job.cursor.last_ms > scanned_ms or (job.cursor.next_ms or 0) <= now_ms:
             work.append("all new items, until the loop for the latest scheduled time or a later one is done")

@@ -80,7 +80,7 @@ async def check_retry(storage: JobStorage, run: StoredRun) -> None:
 
 
 async def do_again(storage: JobStorage, job: str, id: str) -> None:
-    """Have the next loop that meets a done item repeat it with new keys, or raise UsageError."""
+    """Have the next loop that meets a finished item repeat it with new keys, or raise UsageError."""
     while True:
         run = await storage.find(job, id)
         if run is None or not keys.is_once_per_item(run.key):
@@ -88,8 +88,11 @@ async def do_again(storage: JobStorage, job: str, id: str) -> None:
                 f'job {job!r} has no item {id!r} with once_per="item"',
                 f"'tenure jobs show {job} --item ITEM' shows an item's id; to repeat other work, start a new run",
             )
-        if run.state != "done":
-            raise UsageError(f"item {id!r} of {job!r} is {run.state}, not done", "only a done item can be done again")
+        if run.state != "done" and not (run.is_cancelled_item and run.work.steps and not run.work.open_step()):
+            raise UsageError(
+                f"item {id!r} of {job!r} is {run.state}, and cannot be done again",
+                "it must be done, or cancelled after a step and without a call whose outcome is unknown",
+            )
         # A stub has lost the item's value, which only the next loop can supply.
         item = run.item or LoopItem(keys.text_of(run.key.split("/")[3]), run.stub_loop, "item")
         with contextlib.suppress(VersionConflictError):

@@ -122,7 +122,9 @@ async def _outcome(steps: Steps) -> EndAttempt | None:
     if isinstance(ended, ClaimLost):
         raise ended
     found = invocation.run.work.open_step()
-    return ended or (None if found is None else unreached(invocation.run, found[0]))
+    # Unless the step itself has raised it, ``Cancel`` says as little about an unknown call as a return does.
+    has_left = ended is None or (ended.transition.event == "gave_up" and invocation.refusal is None)
+    return unreached(invocation.run, found[0]) if found and has_left else ended
 
 
 async def _call_schedule(invocation: Invocation) -> EndAttempt | None:

@@ -125,7 +125,7 @@ class Loop:
             await self._storage.record_history(job.name)
             history = await self._storage.read(JobHistory, job.name) or JobHistory()
             self._run.outcomes_since = self._run.outcomes_since or outcomes_since(job, history, self._storage.latest())
-            scanned_ms = history.scanned_ms or (await self._storage.read(Cursor, job.name) or Cursor()).began_ms
+            scanned_ms = (await self._storage.read(Cursor, job.name) or Cursor()).scanned_ms(history)
             # Without a schedule, a loop can begin at any time, but no outcome is remembered beyond the retention.
             began = [each.began or 0.0 for each in history.runs if each.state == "done"]
             unscheduled_ms = ms_of(max([self._storage.earliest() - job.retention, *began])) - 1
@@ -321,9 +321,11 @@ class Loop:
         epoch = self._current_epoch()
 
         async def check(item: Item) -> None:
-            if await storage.peek(key_of(self._new_item(item))) is None:
+            found = await storage.peek(key_of(self._new_item(item)))
+            # A cancelled item may be the very record that this loop has replaced.
+            if found is None or (found.item is not None and found.item.released):
                 # The next attempt creates the run again, after it has noted which steps may already have been executed.
-                raise EndAttempt(states.postponed(self._run, "the store has lost the run of an item", storage.now()))
+                raise EndAttempt(states.postponed(self._run, "the store may have lost an item's run", storage.now()))
 
         await storage.for_each(list(self._met), check)
         if self._current_epoch() != epoch:

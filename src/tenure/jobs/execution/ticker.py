@@ -144,12 +144,18 @@ async def _start_cursor(job: Definition, storage: JobStorage, plan: Plan, before
     """Create or update the cursor. ``before`` is the stored registration, if the job has just been started."""
     while True:
         # This request also gives a Raft client the server's time, which is needed below.
-        lost_ms = ms_of((await storage.incidents()).lost_until)
+        await storage.refresh_controls()
+        incidents = await storage.incidents()
         found = await storage.read(Cursor, job.name)
         now_ms = ms_of(storage.now())
-        cursor = replace(found) if found else _new_cursor(job, lost_ms)
+        cursor = replace(found) if found else _new_cursor(job, ms_of(incidents.lost_until))
         if found and before and _starts_anew(plan, before, found, now_ms):
             cursor.last_ms = max(cursor.last_ms, now_ms)
+            history = await storage.read(JobHistory, job.name) or JobHistory()
+            if before.times and found.scanned_ms(history) >= found.last_ms:
+                # The store may have lost an earlier start of the new schedule.
+                lost = [ms_of(each.since) for each in incidents.periods if ms_of(each.ended) >= found.last_ms]
+                cursor.began_ms = max(found.last_ms, min([now_ms, *lost]))
         cursor.next_ms = plan.after(cursor.last_ms)
         if cursor == found or await storage.write(job.name, cursor):
             _remember_cursor(job, cursor)

@@ -43,7 +43,8 @@ class Cancel(Exception):
 
     The message is kept as ``RunState.error``. With ``once_per="item"``, the next loop that meets the item resumes it
     without repeating its completed steps. Inside a step, it says that the call had no effect, so the step gets a new
-    idempotency key, unless the outcome of an earlier call is unknown.
+    idempotency key, unless the outcome of an earlier call is unknown. Raise a decline there, because a step that has
+    returned one is complete, and is not called again.
 
     The idea comes from River's ``JobCancel`` and Oban's ``{:cancel, reason}``.
     """

@@ -493,7 +493,7 @@ class Cursor(Stored):
         newest: the id of the most recently created run.
         skipped: the most recent ranges of skipped times, oldest first. A time leaves them when it is made up.
         delayed_from_ms, delayed_to_ms: retries have kept these times from starting, so ``catch_up`` skips none of them.
-        began_ms: when the schedule began, unless the store may have lost an earlier cursor.
+        began_ms: when the schedule began, or replaced one whose last loop was done. It is 0 if that is unknown.
     """
 
     last_ms: int = 0
@@ -504,6 +504,10 @@ class Cursor(Stored):
     delayed_from_ms: int = 0
     delayed_to_ms: int = 0
     began_ms: int = 0
+
+    def scanned_ms(self, history: JobHistory) -> int:
+        """Return the time up to which no scheduled loop can be missing from the store, or 0 if that is unknown."""
+        return max(self.began_ms, history.scanned_ms)
 
     def has_passed(self, origin: Origin) -> bool:
         """Return whether the cursor has been advanced to the scheduled or requested run with this origin."""
@@ -555,7 +559,7 @@ class JobHistory(Stored):
 
     Attributes:
         worker_left: when a worker last stopped executing the job, or was found dead.
-        scanned_ms: the latest scheduled time whose loop is done, with ``once_per="item"``.
+        scanned_ms: the latest scheduled time whose loop is done.
         met_since: the latest ``LoopProgress.met_since`` of a loop that is done.
     """
 

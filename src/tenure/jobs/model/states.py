@@ -499,7 +499,7 @@ def revive(run: StoredRun) -> None:
 
 
 def to_do_again(done: StoredRun, item: LoopItem, key_salt: str, now: float) -> StoredRun:
-    """Return the record that replaces a done item, and that the next loop resumes from the start."""
+    """Return the record that replaces a finished item, and that the next loop resumes from the start."""
     work = Work(key_salt=key_salt)
     item = replace(item, released=True)
     return replace(done, state="cancelled", error=AGAIN, ended=now, seen=None, work=work, item=item, stub=False)
@@ -511,7 +511,7 @@ def summary(run: StoredRun) -> Summary:
     assert run.state == "done" or run.state == "cancelled" or run.state == "failed"
     execution = run.execution
     loop = run.loop
-    is_scan = loop is not None and loop.once_per == "item" and run.state == "done"
+    is_scan = loop is not None and run.state == "done"
     return Summary(
         run.id,
         run.state,
