@@ -18,7 +18,7 @@ from tenure.cluster.client.link.dispatcher import DIRECT_TIMEOUT_MIN_S
 from tenure.cluster.client.link.request import Request, RequestState
 from tenure.cluster.client.renewal import Session, Sessions
 from tenure.cluster.client.replies import Grant, Reply
-from tenure.cluster.client.watch_events import previous_lease
+from tenure.cluster.client.watches.watch_events import previous_lease
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.core.arguments import AcquireSpec
 from tenure.core.lease_state import LeaseSession, LeaseState, local_deadline

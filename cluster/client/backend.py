@@ -11,15 +11,15 @@ from tenure.cluster.client.acquire import AcquireRequest
 from tenure.cluster.client.census import Census
 from tenure.cluster.client.facts import CensusCall, facts_of, group_facts
 from tenure.cluster.client.group_info import GroupInfoCache
-from tenure.cluster.client.lease_history import HistoryListing
 from tenure.cluster.client.lease_requests import ExtendRequest, ReleaseRequest, VerifyRequest
 from tenure.cluster.client.link.connector import Connector
 from tenure.cluster.client.link.dispatcher import Dispatcher, LinkListener
 from tenure.cluster.client.operations import Operation
-from tenure.cluster.client.record_watch import RecordFeed, RecordListing
 from tenure.cluster.client.renewal import Sessions
 from tenure.cluster.client.replies import Reply
-from tenure.cluster.client.watch_requests import LeaseChange, lease_events
+from tenure.cluster.client.watches.lease_history import HistoryListing
+from tenure.cluster.client.watches.record_watch import RecordFeed, RecordListing
+from tenure.cluster.client.watches.watch_requests import LeaseChange, lease_events
 from tenure.cluster.client.witness import Witness
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Env, Hello

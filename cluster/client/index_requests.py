@@ -10,9 +10,9 @@ from tenure.cluster.client import replies
 from tenure.cluster.client.link.dispatcher import Dispatcher, LinkListener
 from tenure.cluster.client.operations import CallerRequest, Operation
 from tenure.cluster.client.record_requests import note_number
-from tenure.cluster.client.record_watch import record_item
 from tenure.cluster.client.replies import Reply
 from tenure.cluster.client.rows import records_share
+from tenure.cluster.client.watches.record_watch import record_item
 from tenure.cluster.protocol.codes import Op, Push, Status
 from tenure.core.index import Indexed, QueueSize, Taken, Want
 

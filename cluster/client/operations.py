@@ -11,7 +11,7 @@ from tenure.cluster.client.link.dispatcher import Dispatcher
 from tenure.cluster.client.link.request import Request
 from tenure.cluster.client.replies import Reply
 from tenure.cluster.client.rows import cluster_status, group_state, lease_page, member_infos, records_share
-from tenure.cluster.client.watch_events import position
+from tenure.cluster.client.watches.watch_events import position
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.protocol.limits import LEASES_PAGE_MAX, VOTER_COUNTS
 from tenure.cluster.protocol.maps import from_map

@@ -15,8 +15,8 @@ from tenure.cluster.server import replies
 from tenure.cluster.server.batcher import Batcher
 from tenure.cluster.server.cluster_time import ClusterClock
 from tenure.cluster.server.connections import ClientConnection, ClientConnections
-from tenure.cluster.server.events import EventHistory
-from tenure.cluster.server.record_changes import RecordChanges
+from tenure.cluster.server.watches.events import EventHistory
+from tenure.cluster.server.watches.record_changes import RecordChanges
 
 TICK = pack([int(Op.TICK)])
 

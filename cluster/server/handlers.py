@@ -18,8 +18,8 @@ from tenure.cluster.protocol.operations import arguments_of
 from tenure.cluster.server import replies
 from tenure.cluster.server.connections import ClientConnection
 from tenure.cluster.server.context import ServerContext
-from tenure.cluster.server.waiting_lists import WaitingClients
-from tenure.cluster.server.watch_handler import WatchHandler
+from tenure.cluster.server.waiting.waiting_lists import WaitingClients
+from tenure.cluster.server.watches.watch_handler import WatchHandler
 from tenure.core.values import Outcome
 from tenure.runtime import logs
 from tenure.runtime.address import Address

@@ -15,7 +15,7 @@ from tenure.cluster.protocol.limits import (
 from tenure.cluster.server import replies
 from tenure.cluster.server.connections import ClientConnection
 from tenure.cluster.server.context import ServerContext
-from tenure.cluster.server.waiting_lists import WaitingClients
+from tenure.cluster.server.waiting.waiting_lists import WaitingClients
 from tenure.core.index import NUMBER_MAX, RESERVATION_S, TAKE_MAX, WAKE_AHEAD_S
 
 # What a row counts toward the size of a reply in addition to its value. This also limits the number of rows.

@@ -34,8 +34,8 @@ from tenure.cluster.server.handlers import (
 )
 from tenure.cluster.server.index_handler import IndexHandler
 from tenure.cluster.server.validation import fault, is_uint
-from tenure.cluster.server.wait_handler import WaitHandler
-from tenure.cluster.server.watch_handler import WatchHandler
+from tenure.cluster.server.waiting.wait_handler import WaitHandler
+from tenure.cluster.server.watches.watch_handler import WatchHandler
 from tenure.core.limits import MAX_LEADERS_MAX
 
 # If the table is still sorting its leases after this long, the client gets an empty page and retries. Sorting millions

@@ -17,18 +17,18 @@ from tenure.cluster.protocol.limits import FORMAT_LEVEL
 from tenure.cluster.protocol.operations import ID_BYTES
 from tenure.cluster.protocol.status import NodeStatus
 from tenure.cluster.recovery import restores
-from tenure.cluster.server import events as event_limits
 from tenure.cluster.server import replies
 from tenure.cluster.server.backups import Backups
 from tenure.cluster.server.batcher import SLOW_BATCH_S, Batcher
 from tenure.cluster.server.cluster_time import ClusterClock
 from tenure.cluster.server.connections import ClientConnection, ClientConnections
 from tenure.cluster.server.context import TICK, ServerContext
-from tenure.cluster.server.events import EpochClock, EventHistory
 from tenure.cluster.server.format_level import LevelRaiser
 from tenure.cluster.server.requests import RequestHandler
-from tenure.cluster.server.wait_handler import WaitHandler
-from tenure.cluster.server.watch_handler import WatchHandler
+from tenure.cluster.server.waiting.wait_handler import WaitHandler
+from tenure.cluster.server.watches import events as event_limits
+from tenure.cluster.server.watches.events import EpochClock, EventHistory
+from tenure.cluster.server.watches.watch_handler import WatchHandler
 from tenure.runtime import logs
 from tenure.runtime.env import Timer
 from tenure.runtime.errors import CoordinationError

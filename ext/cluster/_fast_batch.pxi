@@ -11,7 +11,7 @@ cdef class FastBatches:
     Args:
         server: the ``Server``, whose ``apply`` handles all other cases.
         slow_batch_s: the value of ``SLOW_BATCH_S`` in ``cluster/server/batcher.py``.
-        limits: the module ``cluster/server/events.py``, which provides constants.
+        limits: the module ``cluster/server/watches/events.py``, which provides constants.
     """
 
     cdef ServerFields _server

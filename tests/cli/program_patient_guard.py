@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 
-from tenure.cli import guard
+from tenure.cli.guarded import guard
 
 guard.LEFTOVER_WAIT_S = 600.0
 sys.exit(guard.main(sys.argv[sys.argv.index(guard.__file__) + 1 :]))

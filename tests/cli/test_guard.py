@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from tenure.cli import guard as guard_program
+from tenure.cli.guarded import guard as guard_program
 from tenure.runtime.env import boot_clock
 from tests.cli.support_cli import WITHIN_S, fill
 from tests.support import eventually

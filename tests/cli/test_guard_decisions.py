@@ -6,7 +6,7 @@ from signal import SIGHUP, SIGKILL, SIGTERM
 
 import pytest
 
-from tenure.cli.guard import GuardPhase, Recipient, State, decide
+from tenure.cli.guarded.guard import GuardPhase, Recipient, State, decide
 
 TERM = (Recipient.SESSION, SIGTERM)
 ORPHANS = (Recipient.ORPHANS, SIGTERM)

@@ -12,7 +12,7 @@ import pytest
 
 import tenure
 from tenure.cli import main
-from tenure.cli.job_runs import aware_time
+from tenure.cli.job_admin.job_runs import aware_time
 from tests.jobs.support_jobs import crash, kill, states, stepping
 from tests.support import eventually
 from tests.support.losses import open_incident

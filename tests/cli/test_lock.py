@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 import tenure as api
-from tenure.cli import lock
+from tenure.cli.guarded import lock
 from tenure.cli.main import Signalled
 from tenure.electors.reports.status import read_elections
 from tenure.runtime.steps import without_loop

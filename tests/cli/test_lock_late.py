@@ -11,7 +11,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from tenure.cli import lock
+from tenure.cli.guarded import lock
 from tenure.core.api.lease import AsyncLease
 from tenure.core.values import Outcome
 from tenure.electors.leadership.campaign import Preference

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import tenure as api
-from tenure.cli import guard
+from tenure.cli.guarded import guard
 from tests.cli.support_cli import is_one_line, start, tenure
 from tests.support import eventually
 from tests.support.nodes import NodeGroup, free_ports

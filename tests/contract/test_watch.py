@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure.cluster.client.lease_history import HistoryListing
+from tenure.cluster.client.watches.lease_history import HistoryListing
 from tenure.testing import FakeCoordinator
 from tenure.types import LeaseEvent, WatchGap
 from tests.contract.conftest import CoordinatorPair

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tenure.cli.guard import _PR_SET_CHILD_SUBREAPER, prctl
+from tenure.cli.guarded.guard import _PR_SET_CHILD_SUBREAPER, prctl
 from tests.support.stalls import children
 
 

@@ -16,8 +16,8 @@ from unittest import mock
 import pytest
 
 import tenure
-from tenure.cli import jobs as command
 from tenure.cli import main
+from tenure.cli.job_admin import jobs as command
 from tenure.jobs.admin import status as job_status
 from tenure.jobs.admin.health import NO_WORKER_S, PROBLEM_KINDS
 from tenure.jobs.model.records import LATE_AFTER_S, Duplicate, Intent, Registration

@@ -1,1 +1,1 @@
-"""The command-line interface. Each command is a module here, or in the ``group`` subpackage if it needs Raft."""
+"""The command-line interface. Each command is a module here, or in a package of related commands."""

@@ -50,10 +50,11 @@ COMMANDS: dict[str, str] = {
     "snapshot": "save, inspect or restore a backup of a Raft group",
     "recover": "rebuild a Raft group from its survivors after losing the majority",
 }
-# These commands need a Raft group, and are defined in the ``group`` package.
+# These commands need a Raft group.
 RAFT_COMMANDS = ("node", "status", "members", "transfer", "snapshot", "recover")
 # These commands run a user-supplied command, which follows "--".
 TAKES_COMMAND = ("lock", "once")
+_PACKAGES = {"group": RAFT_COMMANDS, "guarded": TAKES_COMMAND, "job_admin": ("jobs", "incident")}
 
 _TOP_HELP = """\
 usage: {prog} COMMAND [OPTIONS]
@@ -207,9 +208,8 @@ def _dispatch(argv: list[str], prog: str) -> int:
 
 def actions_of(command: str) -> dict[str, Action]:
     """Import a command and return its actions by name. A command without subcommands has one action, named ""."""
-    module: Any = importlib.import_module(
-        f"tenure.cli.group.{command}" if command in RAFT_COMMANDS else f"tenure.cli.{command.replace('-', '_')}"
-    )
+    package = next((f"{name}." for name, commands in _PACKAGES.items() if command in commands), "")
+    module: Any = importlib.import_module(f"tenure.cli.{package}{command.replace('-', '_')}")
     actions: dict[str, Action] = getattr(module, "ACTIONS", {})
     return actions or {"": Action("", module.DESCRIPTION, module.EXAMPLE, module.declare, module.execute)}
 

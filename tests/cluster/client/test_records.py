@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from tenure.cluster.client.record_watch import RecordListing, RecordPage
+from tenure.cluster.client.watches.record_watch import RecordListing, RecordPage
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.runtime.errors import FencedError, Indeterminate, ProtocolError, Unavailable, VersionConflictError
 from tests.cluster.client.fake_cluster import LOST_REPLY, LOST_REQUEST, SEVERED_AFTER, SEVERED_BEFORE, Fate

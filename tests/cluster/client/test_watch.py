@@ -14,7 +14,7 @@ import pytest
 import tenure
 from tenure._connect_raft import raft_of
 from tenure._coordinator import Coordinator
-from tenure.cluster.server import events as events_module
+from tenure.cluster.server.watches import events as events_module
 from tenure.core.values import LeaseEvent, WatchGap
 from tenure.runtime.errors import Unavailable, UsageError
 from tests.cluster.client.support import counts

@@ -128,7 +128,7 @@ def test_waiter_canceled_during_grace_period_is_not_requeued(
         first.ask([int(Op.CANCEL), MINE])
         await turns()
         not_yet = [int(Status.NOT_YET), 1000]
-        monkeypatch.setattr("tenure.cluster.server.wait_handler.unpack", lambda answer: not_yet)
+        monkeypatch.setattr("tenure.cluster.server.waiting.wait_handler.unpack", lambda answer: not_yet)
         commit()
         assert (await first.answer(waiting))[0] == Status.CANCELLED
         assert node.server.waits.queues.count == 0

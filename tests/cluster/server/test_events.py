@@ -15,9 +15,9 @@ from tenure.cluster.protocol.codes import Event, Op, Status
 from tenure.cluster.protocol.limits import EVENTS_KEPT_MAX_BYTES, EVENTS_PAGE_MAX, WATCHERS_MAX
 from tenure.cluster.server import context as context_module
 from tenure.cluster.server import server as server_module
-from tenure.cluster.server import watch_handler as watches_module
-from tenure.cluster.server.events import BATCH_COST_BYTES, SCAN_MAX, EventHistory
-from tenure.cluster.server.watch_handler import WatchHandler
+from tenure.cluster.server.watches import watch_handler as watches_module
+from tenure.cluster.server.watches.events import BATCH_COST_BYTES, SCAN_MAX, EventHistory
+from tenure.cluster.server.watches.watch_handler import WatchHandler
 from tests.cluster.server.test_cluster_id import restore
 from tests.cluster.server.test_hostile_requests import RawClient, acquire
 from tests.cluster.server.test_retries import run_on_node, turns

@@ -271,7 +271,7 @@ def test_incomplete_frames_are_bounded_across_all_clients() -> None:
 
 @pytest.mark.shows("G5")
 def test_wait_queues_are_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tenure.cluster.server.wait_handler.WAITERS_MAX_BYTES", 100_000)
+    monkeypatch.setattr("tenure.cluster.server.waiting.wait_handler.WAITERS_MAX_BYTES", 100_000)
 
     async def work(node: LocalNode) -> None:
         holder, crowd = await RawClient().open(node, b"h" * 16), await RawClient().open(node, b"c" * 16)

@@ -11,7 +11,7 @@ from tenure.cluster.client.backend import RaftBackend
 from tenure.cluster.local import LocalConnector, LocalNode
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.protocol.limits import POSITION_BYTES, RECORDS_MAX_BYTES, RECORDS_PAGE_MAX_BYTES
-from tenure.cluster.server.waiting_lists import ANSWER_S
+from tenure.cluster.server.waiting.waiting_lists import ANSWER_S
 from tenure.core.backend import Write
 from tenure.core.index import (
     NUMBER_MAX,
@@ -102,7 +102,7 @@ def test_place_on_a_waiting_list_expires() -> None:
 
 
 def test_oldest_place_is_dropped_at_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tenure.cluster.server.waiting_lists.WAITING_PLACES_MAX", 2)
+    monkeypatch.setattr("tenure.cluster.server.waiting.waiting_lists.WAITING_PLACES_MAX", 2)
 
     async def scenario(world: World, node: LocalNode, *workers: Worker) -> None:
         await workers[0].put("k")

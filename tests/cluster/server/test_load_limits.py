@@ -14,7 +14,7 @@ from tenure.cluster.local import LocalNode
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.protocol.limits import BATCH_MAX_OPS
 from tenure.cluster.protocol.status import NodeStatus
-from tenure.cluster.server.wait_queues import QueuedAcquire
+from tenure.cluster.server.waiting.wait_queues import QueuedAcquire
 from tests.cluster.server.test_hostile_requests import RawClient, acquire
 from tests.cluster.server.test_retries import hold_back, run_on_node, turns
 
@@ -113,7 +113,7 @@ def test_requests_queued_for_log_are_bounded(monkeypatch: pytest.MonkeyPatch, as
 
 @pytest.mark.shows("G5")
 def test_deferred_rejections_are_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tenure.cluster.server.wait_handler.REFUSALS_QUEUED_MAX_BYTES", 100_000)
+    monkeypatch.setattr("tenure.cluster.server.waiting.wait_handler.REFUSALS_QUEUED_MAX_BYTES", 100_000)
 
     async def scenario(node: LocalNode) -> None:
         holder, crowd = await RawClient().open(node, b"h" * 16), await RawClient().open(node, b"c" * 16)

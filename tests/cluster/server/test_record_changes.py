@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from tenure.cluster._table import LeaseTable
-from tenure.cluster.server import record_changes
-from tenure.cluster.server.events import Page
-from tenure.cluster.server.record_changes import RecordChanges
+from tenure.cluster.server.watches import record_changes
+from tenure.cluster.server.watches.events import Page
+from tenure.cluster.server.watches.record_changes import RecordChanges
 from tests.ext.table.table_client import TableClient, ident
 
 pytestmark = pytest.mark.quick

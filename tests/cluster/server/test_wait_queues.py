@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tenure.cluster.server.wait_queues import QueuedAcquire, WaitQueues
+from tenure.cluster.server.waiting.wait_queues import QueuedAcquire, WaitQueues
 from tests.simulation.virtual.loop import VirtualLoop
 
 pytestmark = pytest.mark.quick
@@ -196,7 +196,7 @@ def test_drain_returns_all_waiters_and_cancels_timers(bench: Bench) -> None:
 
 @pytest.mark.shows("G5")
 def test_queues_are_rechecked_in_one_callback_after_disconnect(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tenure.cluster.server.wait_queues.SLICE_S", 0.0)
+    monkeypatch.setattr("tenure.cluster.server.waiting.wait_queues.SLICE_S", 0.0)
     names = [b"n%d" % number for number in range(20)]
     for conn in (1, 2):
         for name in names:
@@ -211,7 +211,7 @@ def test_queues_are_rechecked_in_one_callback_after_disconnect(bench: Bench, mon
 @pytest.mark.shows("G5")
 def test_unresponsive_waiters_are_dropped_in_slices(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     """Dropping 100,000 waiters in one event loop iteration took longer than an election timeout."""
-    monkeypatch.setattr("tenure.cluster.server.wait_queues.SLICE_S", 0.0)
+    monkeypatch.setattr("tenure.cluster.server.waiting.wait_queues.SLICE_S", 0.0)
     bench.host.free_at[b"a"] = 50.0
     silent = [bench.arrive(b"a", conn=1) for _ in range(20)]
     live = [bench.arrive(b"a", conn=2) for _ in range(2)]
@@ -229,7 +229,7 @@ def test_unresponsive_waiters_are_dropped_in_slices(bench: Bench, monkeypatch: p
 
 @pytest.mark.shows("G5")
 def test_simultaneous_timeouts_are_handled_in_slices(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tenure.cluster.server.wait_queues.SLICE_S", 0.0)
+    monkeypatch.setattr("tenure.cluster.server.waiting.wait_queues.SLICE_S", 0.0)
     bench.host.free_at[b"a"] = 50.0
     waiters = [bench.arrive(b"a", wait_s=2.0) for _ in range(20)]
     bench.env.loop.move_to(2.0)
@@ -243,7 +243,7 @@ def test_simultaneous_timeouts_are_handled_in_slices(bench: Bench, monkeypatch: 
 
 @pytest.mark.shows("F3")
 def test_no_timeout_for_waiter_granted_or_removed_after_deadline(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tenure.cluster.server.wait_queues.SLICE_S", 0.0)
+    monkeypatch.setattr("tenure.cluster.server.waiting.wait_queues.SLICE_S", 0.0)
     bench.host.free_at[b"a"] = 50.0
     granted, _, drained = [bench.arrive(b"a", conn=conn, wait_s=2.0) for conn in (1, 2, 3)]
     bench.env.loop.move_to(2.0)

@@ -14,7 +14,7 @@ from tenure.cluster import _peer, _wire
 from tenure.cluster.raft.follower import FollowerLog
 from tenure.cluster.raft.node import RaftNode
 from tenure.cluster.server.connections import ClientConnections
-from tenure.cluster.server.events import EpochClock
+from tenure.cluster.server.watches.events import EpochClock
 from tests.ext.twins.fingerprints import STORED, fingerprint, fingerprints
 from tests.support.project_files import files, read
 

@@ -17,7 +17,7 @@ from tenure.cluster.protocol.batches import header_of
 from tenure.cluster.protocol.codec import unpack, unpack_stream
 from tenure.cluster.protocol.codes import Event, Status
 from tenure.cluster.protocol.limits import CLIENT_KEY_BYTES, SWEEP_MAX_PER_BATCH
-from tenure.cluster.server.events import EventHistory
+from tenure.cluster.server.watches.events import EventHistory
 from tests.ext.table.invariants import InvariantChecker
 from tests.simulation.cluster.cluster_time_check import ClusterTimeCheck, Stamp
 from tests.simulation.violation import Violation

@@ -16,7 +16,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 from tenure.cluster.protocol.limits import EVENTS_KEPT_MAX_BYTES
-from tenure.cluster.server import events
+from tenure.cluster.server.watches import events
 from tenure.cluster.storage import Durability
 from tests.simulation.cluster.faults import Faults
 from tests.simulation.cluster.faults_power import PowerCuts

@@ -14,7 +14,7 @@ from unittest.mock import patch
 
 import pytest
 
-from tenure.cluster.server import events
+from tenure.cluster.server.watches import events
 from tenure.cluster.storage.segments import SEGMENTS_AHEAD
 from tests.simulation.cluster.group_settings import GroupSettings, applied_settings
 from tests.simulation.cluster.node import SimNode, restarted

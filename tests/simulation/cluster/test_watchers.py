@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tenure.cluster.server import events
+from tenure.cluster.server.watches import events
 from tests.simulation.runner import run_seeds
 
 

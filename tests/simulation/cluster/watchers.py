@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from tenure.cluster.client.watch_events import read_page
+from tenure.cluster.client.watches.watch_events import read_page
 from tenure.core.values import LeaseEvent, WatchGap
 from tenure.runtime.errors import CoordinationError
 from tests.simulation.cluster.faults import Faults

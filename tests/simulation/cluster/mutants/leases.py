@@ -20,7 +20,7 @@ from tenure.cluster.server.connections import ClientConnection, ClientConnection
 from tenure.cluster.server.context import ServerContext
 from tenure.cluster.server.requests import RequestHandler
 from tenure.cluster.server.server import Server
-from tenure.cluster.server.wait_handler import WaitHandler
+from tenure.cluster.server.waiting.wait_handler import WaitHandler
 from tenure.core import lease_state
 from tests.ext.table.encoding import HEADER
 from tests.ext.table.model import Lease, Model, Terms

@@ -9,8 +9,8 @@ from typing import Any, cast
 
 from tenure._coordinator import AsyncCoordinator
 from tenure._options import CLIENT, TIMEOUT, Option, Parser, open_coordinator_async, seconds
-from tenure.cli.guarded_command import GuardedCommand
-from tenure.cli.lock import (
+from tenure.cli.guarded.guarded_command import GuardedCommand
+from tenure.cli.guarded.lock import (
     GRACE,
     KEEP_DAEMONS,
     LEASE_TIME,

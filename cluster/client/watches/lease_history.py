@@ -7,7 +7,7 @@ from datetime import datetime, timedelta, timezone
 
 from tenure.cluster.client.operations import Operation
 from tenure.cluster.client.rows import Row, lease_rows
-from tenure.cluster.client.watch_events import read_page
+from tenure.cluster.client.watches.watch_events import read_page
 from tenure.cluster.protocol.codes import Op, RowFlag
 from tenure.core.values import LeaseEvent, LeasePeriod, WatchGap
 

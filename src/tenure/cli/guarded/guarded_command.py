@@ -1,4 +1,4 @@
-"""Starts a command under the guard process (``tenure.cli.guard``), and communicates with the guard over two pipes."""
+"""Starts a command under the guard process (``tenure.cli.guarded.guard``), and communicates with the guard over two pipes."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import sys
 import time
 from collections.abc import Mapping, Sequence
 
-from tenure.cli import guard as guard_program
+from tenure.cli.guarded import guard as guard_program
 
 _KILL_TIMEOUT_S = 5.0
 

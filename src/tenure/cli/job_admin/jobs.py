@@ -11,8 +11,8 @@ from typing import Any, get_args
 
 from tenure._coordinator import Coordinator
 from tenure._options import CLIENT, JSON, Parser, open_coordinator
-from tenure.cli import job_runs
 from tenure.cli.action import Action
+from tenure.cli.job_admin import job_runs
 from tenure.cli.output import duration, emit, emit_json, moment, printable, table
 from tenure.core.plain import plain
 from tenure.core.problems import Problem

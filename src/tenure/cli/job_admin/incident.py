@@ -11,7 +11,7 @@ from typing import Final
 from tenure._coordinator import Coordinator
 from tenure._options import CLIENT, JSON, Parser, open_coordinator
 from tenure.cli.health import countdown
-from tenure.cli.job_runs import aware_time, confirm
+from tenure.cli.job_admin.job_runs import aware_time, confirm
 from tenure.cli.output import emit, emit_json, printable
 from tenure.core.plain import plain
 from tenure.health.check import read_facts

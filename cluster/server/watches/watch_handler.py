@@ -17,8 +17,8 @@ from tenure.cluster.platform.ports import Env
 from tenure.cluster.protocol.codes import Status
 from tenure.cluster.protocol.limits import WATCHERS_MAX
 from tenure.cluster.server import replies
-from tenure.cluster.server.events import EventHistory, Page
-from tenure.cluster.server.record_changes import RecordChanges
+from tenure.cluster.server.watches.events import EventHistory, Page
+from tenure.cluster.server.watches.record_changes import RecordChanges
 
 # The time budget for watchers per event loop iteration.
 SLICE_S: Final = 0.002

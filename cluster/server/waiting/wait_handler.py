@@ -19,7 +19,7 @@ from tenure.cluster.server import replies
 from tenure.cluster.server.batcher import Answered
 from tenure.cluster.server.connections import ClientConnection
 from tenure.cluster.server.context import ServerContext
-from tenure.cluster.server.wait_queues import QueuedAcquire, WaitQueues
+from tenure.cluster.server.waiting.wait_queues import QueuedAcquire, WaitQueues
 from tenure.core.limits import MAX_LEADERS_MAX
 
 TICK_S = 0.001

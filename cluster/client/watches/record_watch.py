@@ -9,7 +9,7 @@ from tenure.cluster.client import replies
 from tenure.cluster.client.link.dispatcher import Dispatcher
 from tenure.cluster.client.operations import Operation
 from tenure.cluster.client.replies import Reply
-from tenure.cluster.client.watch_requests import WatchRequest
+from tenure.cluster.client.watches.watch_requests import WatchRequest
 from tenure.cluster.protocol.codes import Op
 from tenure.cluster.protocol.limits import LEASES_PAGE_MAX
 from tenure.core.backend import RecordItem

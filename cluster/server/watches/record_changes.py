@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from tenure.cluster._table import LeaseTable
 from tenure.cluster.protocol.limits import EVENTS_PAGE_MAX, RECORD_CHANGES_KEPT, RECORDS_PAGE_MAX_BYTES
-from tenure.cluster.server.events import SCAN_MAX, Page
+from tenure.cluster.server.watches.events import SCAN_MAX, Page
 
 KEPT_AFTER_TRIM: Final = RECORD_CHANGES_KEPT // 2
 

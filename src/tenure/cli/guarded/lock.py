@@ -1,6 +1,6 @@
 """``tenure lock``: run a command while holding a lease.
 
-The command runs under a separate guard process (``tenure.cli.guard``) that knows the lease's deadline. The guard
+The command runs under a separate guard process (``tenure.cli.guarded.guard``) that knows the lease's deadline. The guard
 terminates the command before another client can acquire the lease, even if this process is paused or killed.
 """
 
@@ -18,7 +18,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from tenure._options import CLIENT, Option, Parser, count, open_coordinator_async, seconds
-from tenure.cli.guarded_command import GuardedCommand
+from tenure.cli.guarded.guarded_command import GuardedCommand
 from tenure.cli.main import EXIT_FAILURE, EXIT_NOT_GRANTED, Signalled, report_error, report_problem
 from tenure.cli.output import printable
 from tenure.core.limits import LEASE_MAX_MS, LEASE_MIN_MS, RENEWED_LEASE_S, TOKEN_MAX, WAIT_MAX_S

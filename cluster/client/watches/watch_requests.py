@@ -13,7 +13,7 @@ from tenure.cluster.client.lease_requests import CancelRequest
 from tenure.cluster.client.link.dispatcher import Dispatcher
 from tenure.cluster.client.link.request import Request, RequestState
 from tenure.cluster.client.replies import Reply
-from tenure.cluster.client.watch_events import position, read_page
+from tenure.cluster.client.watches.watch_events import position, read_page
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.core.backend import EventPage
 from tenure.core.pause import TimedPause

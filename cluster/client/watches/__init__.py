@@ -1,0 +1,1 @@
+"""Follows lease events and record changes."""

@@ -1,0 +1,1 @@
+"""The clients that wait for a lease or for a new record."""

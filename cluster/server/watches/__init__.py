@@ -1,0 +1,1 @@
+"""Keeps recent events and record changes, and serves them to watchers."""
