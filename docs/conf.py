@@ -23,8 +23,6 @@ from sphinx.transforms import SphinxTransform
 
 ROOT = Path(__file__).parent.parent
 GENERATED = ROOT / "docs" / "api"
-# Only one of the names of a class can be in the index.
-ALSO_EXPORTED = {"tenure.jobs.Problem"}
 # Constructor signatures that only tenure itself calls. They are hidden, because users never create these objects.
 NOT_YOURS = re.compile(r"\((backends?|client|connector|blocking|call_off|iterable|value\)|\*args, \*\*kwargs)|plan: ")
 KINDS = {"class": inspect.isclass, "function": inspect.isfunction, "module": inspect.ismodule}
@@ -96,7 +94,7 @@ def describe(app: Sphinx) -> None:
             module, _, attribute = name.rpartition(".")
             value = getattr(import_module(module), attribute)
             kind = next((kind for kind, fits in KINDS.items() if fits(value)), "data")
-            text += f"\n.. auto{kind}:: {name}\n" + "   :no-index:\n" * (name in ALSO_EXPORTED)
+            text += f"\n.. auto{kind}:: {name}\n"
         file = GENERATED / f"{page}.rst"
         if not file.exists() or file.read_text() != text:
             file.write_text(text)

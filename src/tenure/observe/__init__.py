@@ -22,11 +22,12 @@ from tenure.observe.jobs import (
     remove_job_observer,
 )
 from tenure.observe.listeners import ElectionEvent, ElectionListener, flush
-from tenure.observe.metrics import COUNTERS, HISTOGRAMS, MemoryMetrics, Metrics, Observed, PrometheusMetrics
+from tenure.observe.metrics import COUNTERS as COUNTERS
+from tenure.observe.metrics import HISTOGRAMS as HISTOGRAMS
+from tenure.observe.metrics import MemoryMetrics, Metrics, PrometheusMetrics
+from tenure.observe.metrics import Observed as Observed
 
 __all__ = [
-    "COUNTERS",
-    "HISTOGRAMS",
     "ElectionEvent",
     "ElectionListener",
     "History",
@@ -40,7 +41,6 @@ __all__ = [
     "MemoryMetrics",
     "MemorySink",
     "Metrics",
-    "Observed",
     "Overlap",
     "PrometheusMetrics",
     "RunRecord",

@@ -1,22 +1,21 @@
 """Ready-made patterns built on leases: concurrency and rate limits, one-time migrations, and per-key workers."""
 
 from tenure.electors.results import Skipped
-from tenure.recipes.limit import AsyncLimit, Limit
+from tenure.recipes.limit import AsyncLimit as AsyncLimit
+from tenure.recipes.limit import Limit
 from tenure.recipes.migration import (
     AlreadyApplied,
-    AsyncMigrationGate,
     Failed,
     Migrated,
     MigrationGate,
     MigrationOutcome,
 )
-from tenure.recipes.supervisor import AsyncSupervisor, Supervisor
+from tenure.recipes.migration import AsyncMigrationGate as AsyncMigrationGate
+from tenure.recipes.supervisor import AsyncSupervisor as AsyncSupervisor
+from tenure.recipes.supervisor import Supervisor
 
 __all__ = [
     "AlreadyApplied",
-    "AsyncLimit",
-    "AsyncMigrationGate",
-    "AsyncSupervisor",
     "Failed",
     "Limit",
     "Migrated",

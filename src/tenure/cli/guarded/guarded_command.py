@@ -1,4 +1,4 @@
-"""Starts a command under the guard process (``tenure.cli.guarded.guard``), and communicates with the guard over two pipes."""
+"""Starts a command under the guard process (``guard.py``), and communicates with the guard over two pipes."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """``tenure lock``: run a command while holding a lease.
 
-The command runs under a separate guard process (``tenure.cli.guarded.guard``) that knows the lease's deadline. The guard
+The command runs under a separate guard process (``guard.py``) that knows the lease's deadline. The guard
 terminates the command before another client can acquire the lease, even if this process is paused or killed.
 """
 
