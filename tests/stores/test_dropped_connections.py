@@ -10,8 +10,9 @@ from unittest.mock import Mock
 import pytest
 
 import tenure
+from tenure.core.index import Position
 from tenure.stores.sender import PendingRequest, Sender
-from tenure.stores.store import Read
+from tenure.stores.store import Document, Read, Swap
 from tests.cluster.faults.support_links import ANY, CLIENT, Links
 from tests.stores.support_postgresql import DurablePostgres
 from tests.stores.support_servers import Redis
@@ -54,6 +55,18 @@ def test_call_on_an_idle_connection_leaves_time_for_a_retry(
         now += idle_s
         sender.add(second)
     assert second.until - second.sent_at == (timeout_s if is_renewal else expected_s)
+
+
+def test_writes_of_runs_in_one_iteration_share_a_call() -> None:
+    loop = Mock(clock=lambda: 1.0)
+    sender = Sender(loop, dispatch := Mock(), Mock(), batches=True)
+    run = Document("id", b"{}", position=Position("queue", 1))
+    writes = [PendingRequest(Mock(urgent=False, retrying=False), Swap(key, None, run), 5.0) for key in "ab"]
+    for write in writes:
+        sender.add(write)
+    for posted in loop.post.call_args_list:
+        posted.args[0]()
+    dispatch.assert_called_once_with(writes)
 
 
 class Firewall(Links):

@@ -118,7 +118,12 @@ class Sender:
         queue = self._urgent if owner.urgent else self._ordinary
         for pending in batch:
             queue.insert(_retry_position(queue) if owner.retrying else len(queue), pending)
-        self._pump()
+        first = batch[0].request
+        if self._batches and not self._in_flight and isinstance(first, Swap) and first.new and first.new.position:
+            # Let the last write of one run share its call with the claim of the next.
+            self._loop.post(self._pump)
+        else:
+            self._pump()
 
     def finished(self, batch: list[PendingRequest], answers: list[Any]) -> None:
         """Deliver the responses to their tasks. The requests that those tasks make next are batched together."""

@@ -228,19 +228,16 @@ class Items:
                 # The items that were interrupted with the loop continue first.
                 self._retries.begin_turn(0.0)
         while not self._stopped or self._tasks:
-            await self._start_or_wait()
+            wait_s = self._pace.next_at - self._clock()
+            with self._stopping_on_error():
+                if not self._stopped and await self._start_items():
+                    continue
+            if self._tasks or not self._stopped:
+                await self._wait(wait_s if 0 < wait_s < WAIT_SLICE_S else WAIT_SLICE_S)
         with self._stopping_on_error():
             await self._wrap_up()
         if self._ending is not None:
             raise self._ending
-
-    async def _start_or_wait(self) -> None:
-        wait_s = self._pace.next_at - self._clock()
-        with self._stopping_on_error():
-            if not self._stopped and await self._start_items():
-                return
-        if self._tasks or not self._stopped:
-            await self._wait(wait_s if 0 < wait_s < WAIT_SLICE_S else WAIT_SLICE_S)
 
     @contextlib.contextmanager
     def _stopping_on_error(self) -> Iterator[None]:
