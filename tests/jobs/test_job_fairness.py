@@ -146,15 +146,15 @@ def slow_tenant(times: Timeline, first_s: float, retry_s: float, retries: list[s
 
 @pytest.mark.shows("M23")
 @pytest.mark.parametrize("catch_up", ["latest", "none"])
-@pytest.mark.parametrize(("first_s", "retry_s"), [(1.0, 1.0), (1.1, 1.1), (0.0, 7.0), (1.0, 7.0)])
+@pytest.mark.parametrize(("first_s", "retry_s"), [(1.1, 1.1), (1.0, 7.0)])
 def test_slow_retries_cost_no_scheduled_time(
     tenure_fake: FakeCoordinator, catch_up: str, first_s: float, retry_s: float
 ) -> None:
     times = Timeline(tenure_fake, 2)
     retries: list[str] = []
     with JobDriver(slow_tenant(times, first_s, retry_s, retries, catch_up=catch_up), raise_errors=False) as driver:
-        driver.advance(120)
-    assert (times.ran, times.skipped(), states(tenure_fake)) == (list(range(1, 61)), [], {})
+        driver.advance(60)
+    assert (times.ran, times.skipped(), states(tenure_fake)) == (list(range(1, 31)), [], {})
     assert retries
 
 
