@@ -46,7 +46,7 @@ class _Candidacies:
     """
 
     def __init__(self, wait_s: float) -> None:
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
         self._by_name: dict[str, Candidacy] = {}
         # Last use of each name, oldest first. Infinity means that the name stays registered until the elector is
         # closed.
