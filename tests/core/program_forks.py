@@ -38,9 +38,17 @@ latch = tenure.LeaderLatch(coordinator)
 records = coordinator.records
 threads_at_import = threading.active_count()
 held = None
+pipe = None
 if STATE == "busy":
     held = coordinator.acquire("parent", auto_extend=True)
     assert threads.run_if_leader("warm", int).result() == strategic.run_if_leader("strategic", int) == 0
+    if FORK != "python":
+        # A fork from C does not reset the GIL, so the child hangs if another thread was waiting for it. Keep the I/O
+        # thread in a system call until the pipe is drained.
+        pipe, writer = os.pipe()
+        coordinator._backend.loop.post(os.write, writer, bytes(1 << 21))
+        os.read(pipe, 1)
+        coordinator._backend.loop.post(os.write, writer, b"\n")
 
 
 def work() -> dict[str, Any]:
@@ -81,6 +89,9 @@ else:
             report()
             sys.exit()
         children.append(child)
+    if pipe is not None:
+        with open(pipe, "rb") as reader:
+            reader.readline()
     assert [os.waitpid(child, 0)[1] for child in children] == [0, 0]
     if held is not None:
         held.verify()

@@ -94,6 +94,9 @@ def interrupted_at(
     before = sys.gettrace()
     # Python 3.12 only traces opcodes if some frame enabled this before ``sys.settrace`` was called.
     sys._getframe().f_trace_opcodes = True
+    # A collection could run the finalizers of earlier tests, which cannot pass an interrupt on.
+    collects = gc.isenabled()
+    gc.disable()
     sys.settrace(interrupter)
     try:
         # An interrupt inside an ``except`` block can leave ``sys.exc_info()`` set forever. Running in a generator
@@ -105,6 +108,8 @@ def interrupted_at(
         assert not interrupter.where or error is KeyboardInterrupt, f"the error was swallowed at {interrupter.where}"
     finally:
         sys.settrace(before)
+        if collects:
+            gc.enable()
     assert sys.exc_info()[1] is None, f"an interrupt at {interrupter.where} would become the context of later errors"
     return interrupter.where
 
