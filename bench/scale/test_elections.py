@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.electors import test_presence
+from tests.electors.reports import test_presence
 from tests.electors.support_presence import Fleet, fleet
 
 __all__ = ["fleet"]

@@ -14,9 +14,11 @@ from tenure.jobs.storage import JobStorage
 from tenure.runtime.steps import without_loop
 from tenure.testing import FakeCoordinator
 from tests.integrations.test_django_examples import project, servers_of
-from tests.jobs import test_job_harm, test_jobs, test_queue, test_search, test_sweep
-from tests.jobs.test_queue import counts, finished, no_polls, targets, waiting
+from tests.jobs import test_job_harm, test_jobs, test_sweep
+from tests.jobs.admin import test_search
 from tests.jobs.test_sweep import CUSTOMERS, NIGHTS_KEPT, both_identities, nightly
+from tests.jobs.worker import test_queue
+from tests.jobs.worker.test_queue import counts, finished, no_polls, targets, waiting
 from tests.support import eventually
 from tests.support.postgres import running_postgres
 from tests.support.services import running_stripe, stripe_variables
