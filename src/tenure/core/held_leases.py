@@ -132,7 +132,7 @@ class HeldLeases(LoopListener):
         return "; ".join(details)
 
     def _after_loss(self, lease: LeaseState) -> None:
-        if self.leases.get(lease.key) is lease and lease.was_lost and is_listed(lease.shown):
+        if self.leases.get(lease.key) is lease and lease.was_lost:
             logger.warning(
                 "lease.lost name=%s slot=%d token=%d lease_time=%g reason=%s: %s",
                 lease.shown,
