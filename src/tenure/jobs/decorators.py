@@ -76,7 +76,8 @@ def job(coordinator: AnyCoordinator, name: str, settings: JobSettings) -> Blocki
         once_per: required with ``each``. With ``"run"``, every run processes each of its items. With ``"item"``, an
             item is processed once across all runs, and its idempotency keys do not depend on the run. Later runs skip
             it while it is open, and for ``retention`` after one last returned it, so recurring work needs the period in
-            its item, such as ``(customer, month)``.
+            its item, such as ``(customer, month)``. With a schedule, it is also kept until the loop of a later time has
+            finished without it. Such runs take no arguments.
         item_concurrency: how many items of a loop are processed concurrently, including retries, up to 128. They all
             run in one process. A crash can leave this many steps in doubt, unless they have ``key_ttl``.
         item_rate: the maximum number of items that one loop starts per second, including retries.
