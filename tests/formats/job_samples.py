@@ -74,6 +74,7 @@ RUN = r.StoredRun(
         brake=Brake(9.5, 10, 1),
         progressed_at=8.25,
         met_since=1.25,
+        replaces_lost=True,
         deaths=2,
         cleaned=True,
         rerun_at=11.25,

@@ -398,6 +398,27 @@ def test_loop_notices_that_the_attempt_of_a_resumed_item_was_lost(
     assert (len(charges), list(states(tenure_fake).values())) == (1, ["in_doubt"])
 
 
+@pytest.mark.parametrize("lost", [False, True])
+def test_empty_loop_does_not_stand_in_for_a_lost_one(tenure_fake: FakeCoordinator, lost: bool) -> None:
+    unpaid = [1] * lost
+    charged: list[int] = []
+
+    @tenure.job(tenure_fake, "job", every=DAY, each=pages(unpaid), once_per="item")
+    def job(run: Run, invoice: int) -> None:
+        run.step("charge", lambda key: charged.append(invoice))
+
+    work(job)
+    backup = Backup(tenure_fake)
+    work(job, DAY * lost)
+    backup.restore()
+    unpaid.clear()
+    work(job, DAY)
+    for invoice in (1, 2):
+        unpaid.append(invoice)
+        work(job, DAY)
+    assert (charged, list(states(tenure_fake).values())) == ([1, 2], ["in_doubt"] * lost)
+
+
 @pytest.mark.shows("M19")
 def test_doubts_of_an_incident_do_not_slow_a_loop_and_need_one_answer(tenure_fake: FakeCoordinator) -> None:
     work(job := monthly(Timeline(tenure_fake), service := Service(), 25, ("charge", "receipt")))

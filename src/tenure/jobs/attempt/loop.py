@@ -130,6 +130,8 @@ class Loop:
             began = [each.began or 0.0 for each in history.runs if each.state == "done"]
             unscheduled_ms = ms_of(max([self._storage.earliest() - job.retention, *began])) - 1
             self._run.origin.unscanned_ms = job.plan.after(scanned_ms) if job.plan and scanned_ms else unscheduled_ms
+            lost_until = (await self._storage.incidents()).lost_until
+            self.progress.replaces_lost = self._run.origin.unscanned_ms <= ms_of(lost_until)
 
     async def check_once_per(self) -> None:
         """Wait while items are open under the other ``once_per``, because this loop would not recognize them.

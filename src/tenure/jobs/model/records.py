@@ -254,6 +254,7 @@ class LoopProgress(Part):
         counted_through: the furthest that ``after`` had got before that.
         met_since: an item whose retention began before this time was not among the loop's items, and may expire.
             It stays 0 for an empty loop, and for the extra runs and backfills of a schedule.
+        replaces_lost: the store may have lost an earlier loop, so finding no items proves nothing about that one's.
     """
 
     once_per: OncePer
@@ -270,6 +271,7 @@ class LoopProgress(Part):
     rerun_at: float | None = None
     counted_through: Item | None = None
     met_since: float = 0.0
+    replaces_lost: bool = False
 
     def has_counted(self, item: Any) -> bool:
         """Return whether ``items`` already includes this item if it had a run before the rerun."""

@@ -511,7 +511,7 @@ def summary(run: StoredRun) -> Summary:
     assert run.state == "done" or run.state == "cancelled" or run.state == "failed"
     execution = run.execution
     loop = run.loop
-    is_scan = loop is not None and run.state == "done"
+    is_scan = loop is not None and run.state == "done" and (loop.items > 0 or not loop.replaces_lost)
     return Summary(
         run.id,
         run.state,
