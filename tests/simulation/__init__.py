@@ -1,6 +1,7 @@
-"""Five deterministic simulations.
+"""Six deterministic simulations.
 
-They are ``raft`` (the log alone), ``cluster`` (nodes and clients), ``group`` (managed groups), ``stores`` and ``jobs``.
+They are ``raft`` (the log alone), ``cluster`` (nodes and clients), ``group`` (managed groups), ``stores``, ``jobs`` and
+``billing`` (a year of the documented programs).
 Each of these packages has the same parts:
 
 - ``world``: the simulated system.

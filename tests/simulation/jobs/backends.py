@@ -256,7 +256,7 @@ class SimulatedNode:
     def connect(self, process: Process) -> Backend:
         env: Any = process
         # With store="local" the client would assume that the node shares its clock.
-        return RaftBackend(_Connector(self), node_id=process.name, env=env)
+        return RaftBackend(_Connector(self), node_id=process.name, env=env, role="admin")
 
     def crash(self, down_s: float) -> None:
         """Reset all connections and make the node unresponsive for ``down_s`` seconds, without losing any data."""

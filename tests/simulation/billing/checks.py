@@ -1,0 +1,128 @@
+"""Judges a year by the shop's invoices, the calendar and the events, without asking tenure what it has done.
+
+The service itself reports an invoice that is charged twice.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Collection, Sequence
+from datetime import date
+
+from tests.simulation.billing.programs import Program
+from tests.simulation.billing.shop import DAY, HOUR, Invoice, Shop, moment
+from tests.simulation.jobs.processes import START, Timeline
+from tests.simulation.violation import Violation
+
+# The default ``late_after``, and time for the work itself.
+LATE_S = 600.0 + 120.0
+RETENTION_S = 7 * DAY
+# The latest 20 loops, and the records of the job and its worker.
+FIXED_RECORDS = 34
+RECORD_BYTES = 1000
+# Once nothing is wrong any more, the operator gets this many rounds to make the health check green.
+ROUNDS_MAX = 4
+OUTAGES = {"service down", "database down"}
+# The events that can explain each kind of problem. Declines, returns, deployments, reruns and extra runs explain none.
+CAUSES = {
+    "incident": {"failover"},
+    "no_worker": {"workers down"},
+    "storage_nearly_full": {"peak"},
+    "failed": OUTAGES,
+    "retrying": OUTAGES,
+    "in_doubt": {"service down", "kill", "failover", "backend down"},
+    "overdue": {*OUTAGES, "workers down", "failover", "peak"},
+    "skipped": {*OUTAGES, "workers down", "failover", "peak", "pause"},
+}
+
+
+class Judge:
+    """Raises Violation when a promise is broken.
+
+    Attributes:
+        times: the scheduled times.
+        causes: the events whose effects may not be over.
+        by_hand: the days for which tenure has told the operator to use the shop's own records.
+        commanded_at: when the operator last gave a command, after which work gets ``LATE_S`` again.
+    """
+
+    def __init__(self, timeline: Timeline, shop: Shop, program: Program) -> None:
+        self._timeline = timeline
+        self._shop = shop
+        self._program = program
+        nights = ((2 * HOUR - START) % DAY + day * DAY for day in range(-31, 600))
+        self.times = [time for time in nights if not program.monthly or moment(time).day == 1]
+        self.causes: set[str] = set()
+        self.by_hand: set[date] = set()
+        self.commanded_at = 0.0
+        self._caused_at = 0.0
+        self._rounds = 0
+        shop.on_stale_decline = self._stale_decline
+
+    def next_time(self, after: float) -> float:
+        return self.times[bisect_right(self.times, after)]
+
+    def last_time(self, before: float) -> float:
+        return self.times[bisect_right(self.times, before) - 1]
+
+    def disturbed(self, cause: str) -> None:
+        self.causes.add(cause)
+        self._caused_at = self._timeline.now
+        self._rounds = 0
+
+    def wait_for_next_time(self) -> None:
+        """The operator has decided to leave the unpaid invoices to the next scheduled time."""
+        for invoice in self._shop.outstanding():
+            invoice.payable_since = max(invoice.payable_since, self._timeline.now)
+
+    def _stale_decline(self, invoice: Invoice) -> None:
+        # A key must be used again if its answer may have been lost.
+        if self.causes & CAUSES["in_doubt"]:
+            invoice.payable_since = self._timeline.now
+
+    def overdue(self) -> list[Invoice]:
+        shop = self._shop
+        before = self._timeline.now - LATE_S
+        # A pause is intended, and tenure cannot know that a query is wrong.
+        if shop.conditions["pause"] or shop.empty_loops or self.commanded_at > before:
+            return []
+        due = [each for each in shop.outstanding() if not each.declined and each.payable_since < self.last_time(before)]
+        return [each for each in due if not (self._program.mails and each.id[0] in self.by_hand)]
+
+    def check_health(self, kinds: Collection[str]) -> None:
+        for kind in kinds:
+            if not self.causes & CAUSES.get(kind, set()):
+                raise Violation(f"health: {kind} is reported without a cause")
+        if not kinds:
+            if overdue := self.overdue():
+                raise Violation(f"health: green while due invoices are not charged\n{overdue[:3]}")
+            self._rounds = 0
+            if self._has_recovered():
+                self.causes.clear()
+
+    def _has_recovered(self) -> bool:
+        shop = self._shop
+        last = self.last_time(self._timeline.now - LATE_S)
+        if +shop.conditions or self._timeline.now < max(self._caused_at, self.commanded_at) + LATE_S:
+            return False
+        # A call whose answer was lost can put a declined invoice in doubt when the next loop meets it.
+        may_be_unknown = any(each.was_declined for each in shop.outstanding())
+        # Only a loop with items ends the doubt about one that a failover may have lost.
+        return shop.had_items.get(moment(last), False) and not (may_be_unknown and last < self._caused_at + DAY)
+
+    def operator_acted(self, kinds: Collection[str]) -> None:
+        self._rounds = 0 if +self._shop.conditions else self._rounds + 1
+        if self._rounds > ROUNDS_MAX:
+            raise Violation(f"liveness: the operator cannot end the problems {sorted(kinds)}")
+
+    def check_end(self, kinds: Collection[str], records: Sequence[tuple[str, int]]) -> None:
+        """Check the state after a calm period, given the key and size of each record."""
+        now = self._timeline.now
+        if unpaid := [each for each in self._shop.outstanding() if each.payable_since < self.last_time(now)]:
+            raise Violation(f"liveness: invoices were never charged\n{unpaid[:3]}")
+        if kinds:
+            raise Violation(f"health: the year ends with {sorted(kinds)}")
+        since = self.last_time(now - RETENTION_S - 2 * DAY)
+        allowed = FIXED_RECORDS + sum(each.charged_at >= since for each in self._shop.invoices.values())
+        if len(records) > allowed or sum(size for _, size in records) > allowed * RECORD_BYTES:
+            raise Violation(f"storage: {len(records)} records are left, and {allowed} would be enough\n{records}")
