@@ -26,7 +26,7 @@ from tests.jobs.support_jobs import (
     stored_keys,
     sweep_now,
 )
-from tests.jobs.support_schedules import problem_ids
+from tests.jobs.support_schedules import Timeline, problem_ids
 from tests.support import eventually
 
 pytestmark = pytest.mark.quick
@@ -288,6 +288,7 @@ def nightly(fake: FakeCoordinator, paid: list[str], invoices: Callable[[], int],
 @pytest.mark.shows("M21")
 @pytest.mark.usefixtures("tiny_group")
 def test_loops_that_fill_their_share_warn_early_and_resume_by_themselves(tenure_fake: FakeCoordinator) -> None:
+    Timeline(tenure_fake, 100)
     fill_to(tenure_fake, FULL_THRESHOLD - 0.05)
     paid: list[str] = []
     invoices = 0
@@ -308,6 +309,7 @@ def test_loops_that_fill_their_share_warn_early_and_resume_by_themselves(tenure_
 @pytest.mark.shows("M21")
 @pytest.mark.usefixtures("tiny_group")
 def test_loop_that_cannot_fit_is_freed_as_the_docs_describe(tenure_fake: FakeCoordinator) -> None:
+    Timeline(tenure_fake, 100)
     fill_to(tenure_fake, FULL_THRESHOLD - 0.05)
     paid: list[str] = []
     with JobDriver(nightly(tenure_fake, paid, lambda: 1000)) as driver:

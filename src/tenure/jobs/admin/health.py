@@ -28,8 +28,9 @@ PROBLEM_KINDS: Final[tuple[ProblemKind, ...]] = get_args(ProblemKind)
 NO_WORKER_S: Final = 120.0
 # If a schedule's saved position is further in the future than this, a worker with a wrong clock must have written it.
 CURSOR_AHEAD_MAX_S: Final = 60.0
-# A loop that remembers its items is reported once it uses this much of its share of a Raft group.
-SHARE_USED_MAX: Final = 2 / 3
+# A loop that remembers its items is reported once it uses this much of its share of a Raft group. It is less than
+# half, because the next loop may need as much again before any item can expire.
+SHARE_USED_MAX: Final = 0.45
 
 
 class Diagnosis(NamedTuple):
@@ -232,7 +233,7 @@ def _filling(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     if job.share_used > SHARE_USED_MAX:
         message = (
             f"Its items use {min(job.share_used, 1):.0%} of the space that the Raft group has for this job, and its "
-            "loops wait at 100%. If this is more than a passing peak, shorten retention=, or move to PostgreSQL."
+            "loops wait at 100%. The next loop must fit too. If this lasts, shorten retention=, or move to PostgreSQL."
         )
         yield Diagnosis("storage_nearly_full", now, message)
 
