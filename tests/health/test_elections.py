@@ -141,6 +141,7 @@ def test_a_supervisor_is_reported_while_one_of_its_keys_keeps_failing(fleet: Fle
     [
         ("listing raises", "Listing the keys fails with KeyError: 'url'"),
         ("listing hangs", "does not return"),
+        ("listing raises, then hangs", "does not return"),
         ("invalid key", "The key 'two words' gets no lease: UsageError"),
         ("no turn", "Raise concurrency"),
         ("held elsewhere", "The key 'b' is not handed over"),
@@ -149,11 +150,14 @@ def test_a_supervisor_is_reported_while_one_of_its_keys_keeps_failing(fleet: Fle
 def test_every_reason_for_an_unserved_key_is_reported_until_it_ends(fleet: Fleet, cause: str, message: str) -> None:
     fixed = threading.Event()
     served = set()
+    errors = [OSError()] if cause == "listing raises, then hangs" else []
     other = fleet.observer.acquire("tenants/b" if cause == "held elsewhere" else "other", auto_extend=True)
     assert other is not None
 
     def keys() -> list[str]:
-        if cause == "listing hangs":
+        if errors:
+            raise errors.pop()
+        if cause.endswith("hangs"):
             fixed.wait()
         if cause == "listing raises" and not fixed.is_set():
             fail()

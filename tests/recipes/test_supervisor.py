@@ -469,6 +469,30 @@ def test_failing_refresh_backs_off(
         eventually(lambda: "in_s=0.16 " in caplog.text, 10.0, "the pause has doubled three times")
 
 
+def test_key_function_that_hangs_delays_neither_a_takeover_nor_closing(fake: FakeCoordinator) -> None:
+    lists = [["a", "b"]]
+    hangs = threading.Event()
+    may_return = threading.Event()
+    served: set[str] = set()
+
+    def keys() -> list[str]:
+        if not lists:
+            hangs.set()
+            may_return.wait()
+        return lists.pop()
+
+    peer = fake.acquire("supervisor:processes", max_leaders=2)
+    assert peer is not None
+    with ThreadPoolExecutor() as pool, Supervisor(fake, keys, served.add, spread=True, **QUICK) as supervisor:
+        try:
+            assert hangs.wait(30)
+            peer.release()
+            eventually(lambda: len(served) == 2, 30)
+            pool.submit(supervisor.close).result(30)
+        finally:
+            may_return.set()
+
+
 @pytest.mark.shows("M14")
 def test_many_keys_take_turns_on_a_few_threads(coordinator: tenure.Coordinator) -> None:
     keys = [f"tenant-{number}" for number in range(300)]

@@ -10,7 +10,7 @@ import inspect
 import json
 import math
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Set
+from collections.abc import Awaitable, Callable, Collection, Iterable, Set
 from dataclasses import dataclass, replace
 from functools import partial
 from hashlib import blake2b
@@ -20,12 +20,12 @@ from tenure.core import arguments
 from tenure.core.api.coordinator import AnyCoordinator, AsyncBaseCoordinator
 from tenure.core.api.lease import AsyncLease, mark_if_interrupted
 from tenure.core.limits import MAX_LEADERS_MAX, RENEWED_LEASE_S
+from tenure.core.values import Record
 from tenure.electors.callables import check_async, check_returned, check_sync
 from tenure.electors.leadership.loop import Leadership, LeadershipState, Role
 from tenure.electors.leadership.service import AsyncService, BlockingService, ServiceOwner, ServiceTask, on_thread
 from tenure.electors.options import ElectionOptions, require_one_leader
 from tenure.electors.reports.presence import Participation, error_message
-from tenure.electors.runs.cancellation import until_done
 from tenure.electors.runs.run import OUTAGE
 from tenure.runtime import logs
 from tenure.runtime.errors import UsageError
@@ -132,7 +132,7 @@ class _Supervision(ServiceTask):
     def __init__(
         self,
         settings: _Settings,
-        keys: str | Callable[[], Coroutine[Any, Any, Set[str]]],
+        keys: str | Callable[[], Awaitable[Set[str]]],
         call: Callable[[str, AsyncLease], Awaitable[object]],
     ) -> None:
         super().__init__(settings.name)
@@ -150,8 +150,10 @@ class _Supervision(ServiceTask):
         self._membership: AsyncLease | None = None
         self._share: Set[str] = frozenset()
         self._shared_from: object = None
-        # The delays of the listing, and of the keys that do not get their lease.
-        self._listing: _Delay | None = None
+        self._listing: asyncio.Task[None] | None = None
+        # The delays of the current listing, of failed ones, and of the keys that do not get their lease.
+        self._slow: _Delay | None = None
+        self._failing: _Delay | None = None
         self._blocked: dict[str, _Delay] = {}
 
     async def _main(self) -> None:
@@ -161,7 +163,7 @@ class _Supervision(ServiceTask):
         try:
             while not self.closing and not self._coordinator.closed:
                 try:
-                    await self._list_keys()
+                    await self._refresh_keys()
                     await self._serve(await self._assigned_keys())
                     pause_s = refresh_s
                 except Exception as error:
@@ -173,7 +175,8 @@ class _Supervision(ServiceTask):
                 await asyncio.sleep(pause_s)
         finally:
             self.closing = True
-            reporting.cancel()
+            for task in filter(None, (reporting, self._listing)):
+                task.cancel()
             self._participation.leave()
             self._hand_over()
             for leadership in self._serving.values():
@@ -181,7 +184,6 @@ class _Supervision(ServiceTask):
 
     def _interrupt(self, task: asyncio.Task[None]) -> None:
         task.cancel()
-        # The task may be waiting for a blocking key function, which must not delay the handover.
         self._hand_over()
 
     def _hand_over(self) -> None:
@@ -190,18 +192,26 @@ class _Supervision(ServiceTask):
         for leadership in self._serving.values():
             leadership.stop()
 
-    async def _list_keys(self) -> None:
+    async def _refresh_keys(self) -> None:
+        """List the keys in another task, so that a function that hangs delays neither a takeover nor closing."""
         record = await self._coordinator.records.get(self._keys) if isinstance(self._keys, str) else None
-        self._listing = self._listing or self._delay(None, "The function that lists the keys does not return.")
+        if self._listing is None or self._listing.done():
+            self._listing = asyncio.create_task(self._list_keys(record))
+            await asyncio.wait({self._listing}, timeout=self._settings.refresh_s)
+
+    async def _list_keys(self, record: Record | None) -> None:
+        self._slow = self._delay(None, "The function that lists the keys does not return.")
         try:
             if isinstance(self._keys, str):
                 self._wanted = _key_set(json.loads(record.value) if record else ())
             else:
-                self._wanted = await _in_own_task(self._keys())
-            self._listing = None
-        except Exception as error:
-            self._listing = self._delay(self._listing, error_message(error, "Listing the keys fails with "))
-            self._log_retry(error, self._settings.refresh_s)
+                self._wanted = await self._keys()
+            self._failing = None
+        except (Exception, asyncio.CancelledError) as error:
+            if not self.closing:
+                self._failing = self._delay(self._failing, error_message(error, "Listing the keys fails with "))
+                self._log_retry(error, self._settings.refresh_s)
+        self._slow = None
 
     async def _assigned_keys(self) -> Set[str]:
         if not self._settings.spread or self._wanted is None:
@@ -289,28 +299,18 @@ class _Supervision(ServiceTask):
         return _Delay(before.problem_at if before else self._clock() + max(UNSERVED_S, patience_s), reason)
 
     async def _report(self) -> None:
-        """Publish the oldest delay that has become a problem."""
+        """Publish the first delay that has become a problem."""
         while True:
             await asyncio.sleep(min(self._settings.refresh_s, 1.0))
-            delays = [self._listing, *self._blocked.values(), *self._turns.waiting.values()]
-            oldest = min(filter(None, delays), default=None)
-            self._participation.warn(oldest.reason if oldest and oldest.problem_at <= self._clock() else "")
+            now = self._clock()
+            delays = [self._slow, self._failing, *self._blocked.values(), *self._turns.waiting.values()]
+            self._participation.warn(next((each.reason for each in delays if each and each.problem_at <= now), ""))
 
-    def _log_retry(self, error: Exception, in_s: float) -> None:
-        log.warning("supervisor.retry name=%s in_s=%g error=%s", self.name, in_s, error)
+    def _log_retry(self, error: BaseException, in_s: float) -> None:
+        log.warning("supervisor.retry name=%s in_s=%g error=%s: %s", self.name, in_s, type(error).__name__, error)
 
     def _log_failure(self, key: str, again_in_s: float) -> None:
         log.exception("supervisor.work_failed name=%s/%s again_in_s=%g", self.name, key, again_in_s)
-
-
-async def _in_own_task(listing: Coroutine[Any, Any, Set[str]]) -> Set[str]:
-    """Await the application's code, which may swallow a cancellation or raise one of its own."""
-    task = asyncio.create_task(listing)
-    if interruption := await until_done(task):
-        raise interruption
-    if task.cancelled():
-        raise RuntimeError("the function was cancelled, but not by tenure")
-    return task.result()
 
 
 def _key_set(found: Any) -> Set[str]:
