@@ -42,6 +42,21 @@ def test_candidate_that_let_its_turn_pass_is_passed_over_until_it_renews(tenure_
         assert not runs(elector)
 
 
+def test_script_that_cannot_wait_passes_a_better_candidate_only_if_it_is_idle(tenure_fake: FakeCoordinator) -> None:
+    def script_runs_after(seconds: int) -> bool:
+        tenure_fake.clock.advance(seconds)
+        options = tenure.ElectionOptions(wait_time=0)
+        with tenure.StrategicLeaderElector(tenure_fake, options, claim_timeout=5) as elector:
+            return runs(elector)
+
+    with standing(tenure_fake, NAME, "better") as better:
+        for _ in range(2):
+            assert not script_runs_after(4)
+            assert script_runs_after(2)
+            assert script_runs_after(60)
+            assert runs(better)
+
+
 def test_each_term_of_the_winner_restarts_the_wait_of_the_runner_up(tenure_fake: FakeCoordinator) -> None:
     with standing(tenure_fake, NAME, "a") as winner, standing(tenure_fake, NAME, "b", claim_timeout=5) as runner_up:
         for _ in range(3):

@@ -178,7 +178,8 @@ class StrategicLeaderElector(CandidateMixin, LeaderElector):
         ttl: how long a candidate stays registered after its process dies, in seconds (0.1 to 7 days). The registration
             is renewed every ``ttl / 3`` seconds.
         claim_timeout: how long each candidate has to acquire the lease before the next one in the ranking may, in
-            seconds (0 to 7 days). The time starts when this elector first finds the lease free.
+            seconds (0 to 7 days). The time starts when this elector first finds the lease free. Before a run that
+            registered the elector gives up, it counts from when the better candidates last registered or led.
 
     Raises:
         UsageError: an argument is invalid.

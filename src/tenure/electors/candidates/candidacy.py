@@ -15,7 +15,7 @@ from tenure.core.limits import MAX_LEADERS_MAX, WAIT_MAX_S
 from tenure.core.pause import TimedPause
 from tenure.core.requests import Requests
 from tenure.core.values import Outcome
-from tenure.electors.candidates.ranking import ClaimTurn, free_slots, turn_of
+from tenure.electors.candidates.ranking import ClaimTurn, free_slots, idle_s, turn_of
 from tenure.electors.candidates.roster import ENTRIES, CandidateEntry, Roster, read_holders, read_roster, roster_name
 from tenure.electors.candidates.values import CandidateInfo, Strategy
 from tenure.electors.reports.records import backend_time
@@ -65,14 +65,14 @@ class _CandidateLease:
         self._entry = CandidateEntry(ttl_s, float(info.weight), info.rank, dict(info.metadata))
         self._published_token = 0
         # The last one is current.
-        self._leases: list[LeaseBase] = []
+        self.leases: list[LeaseBase] = []
         self._watched: LeaseBase | None = None
 
     async def publish(self, coordinator: AnyCoordinator, wait_s: float) -> None:
         """Acquire a lease, unless the current one is still held and up to date."""
         entry = self._entry
         last_token = entry.last_token
-        held = [lease for lease in self._leases[-1:] if lease.remaining()]
+        held = [lease for lease in self.leases[-1:] if lease.remaining()]
         if self.withdrawn or (held and self._published_token == last_token):
             return
         requests = coordinator._requests("acquire")
@@ -85,7 +85,7 @@ class _CandidateLease:
             entry.registered_at = await backend_time(requests)
         try:
             if not await _acquire_into(
-                self._leases,
+                self.leases,
                 coordinator,
                 self.name,
                 lease_time=entry.ttl,
@@ -101,8 +101,8 @@ class _CandidateLease:
             self._keep_newest(coordinator)
 
     def _keep_newest(self, coordinator: AnyCoordinator) -> None:
-        self._release(self._leases[:-1])
-        for lease in self._leases[-1:]:
+        self._release(self.leases[:-1])
+        for lease in self.leases[-1:]:
             lease._backend.loop.open_calls[self] = None
             if self.withdrawn or lease._backend.loop.closing:
                 self.close()
@@ -131,7 +131,7 @@ class _CandidateLease:
 
     def close(self) -> None:
         """Release the lease. A closing coordinator calls this too, so that it does not wait for candidates."""
-        leases = self._leases[:]
+        leases = self.leases[:]
         self._release(leases)
         for lease in leases:
             lease._backend.loop.open_calls.pop(self, None)
@@ -140,7 +140,7 @@ class _CandidateLease:
         release_all_soon(leases)
         for lease in leases:
             with contextlib.suppress(ValueError):
-                self._leases.remove(lease)
+                self.leases.remove(lease)
 
 
 class Candidacy:
@@ -201,11 +201,13 @@ class Candidacy:
         clock = backend.loop.clock
         until = clock() + arguments.duration_ms(request["wait_time"], "wait_time", 0, arguments.WAIT_MAX_MS) / 1000
         cursors: dict[str, int | None] = {}
+        is_new = not self._registration.leases
         while not self._registration.withdrawn:
+            is_last = clock() >= until
             try:
                 await self._registration.publish(self._coordinator, min(WAIT_MAX_S, max(0.0, until - clock())))
-                name, pause_s = await self._try_once(requests, request, granted)
-                if granted or clock() >= until:
+                name, pause_s = await self._try_once(requests, request, granted, last_chance=is_new and is_last)
+                if granted or is_last:
                     return
                 wake_at = min(until, clock() + pause_s)
                 cursors[name] = await requests.wait(backend.lease_changed(name.encode(), cursors.get(name), wake_at))
@@ -216,7 +218,9 @@ class Candidacy:
                     raise
                 await _sleep(requests, TURN_POLL_S)
 
-    async def _try_once(self, requests: Requests, request: Mapping[str, Any], granted: list[Any]) -> tuple[str, float]:
+    async def _try_once(
+        self, requests: Requests, request: Mapping[str, Any], granted: list[Any], *, last_chance: bool
+    ) -> tuple[str, float]:
         """Claim a slot if it is this candidate's turn. Return the lease name to watch otherwise, and for how long."""
         state = await read_holders(requests, self._name)
         free = free_slots(request["max_leaders"], state)
@@ -231,7 +235,9 @@ class Candidacy:
         vacancy = self._vacancy
         if vacancy is None or vacancy[0] != roster.view.last_token:
             vacancy = self._vacancy = (roster.view.last_token, now)
-        if (left_s := vacancy[1] + turn.place * self._claim_s - now) > 0:
+        # A script is a new candidate each time that it runs, so its own waits would never add up to its turn.
+        since = min(vacancy[1], now - idle_s(roster.view, turn.passed)) if last_chance else vacancy[1]
+        if (left_s := since + turn.place * self._claim_s - now) > 0:
             return self._registration.name, min(left_s, TURN_POLL_S)
         options = {**request, "wait_time": 0, "node_id": self._node_id}
         if await _acquire_into(granted, self._coordinator, self._name, **options):

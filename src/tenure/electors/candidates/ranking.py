@@ -70,6 +70,15 @@ def turn_of(strategy: Strategy, view: Candidates, node_id: str, free: int) -> Cl
     return None
 
 
+def idle_s(view: Candidates, node_ids: frozenset[str]) -> float:
+    """Return for how long none of these candidates has registered or led."""
+    return min((view.cluster_time - _idle_since(info) for info in view if info.node_id in node_ids), default=0.0)
+
+
+def _idle_since(info: CandidateInfo) -> float:
+    return max(info.registered_at, info.last_completion or 0.0)
+
+
 def is_random(strategy: Strategy) -> bool:
     return bool(getattr(strategy, "is_random", False))
 
@@ -110,9 +119,7 @@ def preemption_in(strategy: Strategy, view: Candidates, node_id: str, max_leader
     ranked = ranking(strategy, view)
     own_score = next((score for info, score in ranked if info.node_id == node_id), float("-inf"))
     waits = [
-        (max(info.registered_at, info.last_completion or 0.0), info.seen_at or 0.0)
-        for info, score in ranked
-        if score > own_score and is_standby(info)
+        (_idle_since(info), info.seen_at or 0.0) for info, score in ranked if score > own_score and is_standby(info)
     ]
     places = {info.node_id: place for place, (info, _) in enumerate(ranked)}
     leaders = sorted((places.get(info.node_id, len(view)), info.node_id) for info in view if info.leading)
