@@ -24,6 +24,7 @@ from tenure.cluster.platform.ports import Env, Hello
 from tenure.cluster.platform.wakeup import sleep
 from tenure.cluster.protocol.codes import CLOSING_NODE_PREFIX, Op
 from tenure.cluster.replica.node import Node
+from tenure.core.limits import CANDIDATE_LEASES
 from tenure.runtime import logs
 
 logger = logs.Logger(__name__)
@@ -31,6 +32,8 @@ logger = logs.Logger(__name__)
 DRAIN_TIMEOUT_S: Final = 20.0
 # How long to keep running after the last lease is released, because its worker may still be writing history.
 IDLE_S: Final = 0.5
+# The leases of candidates are not work. Only this many are recognized, to keep each poll short.
+CANDIDATES_SCANNED: Final = 4096
 RETRY_S: Final = 0.2
 RESPONSE_TIMEOUT_S: Final = 2.0
 # This is also the delay before the first notification, so that a rolling restart does not pause the workers.
@@ -95,10 +98,11 @@ class RemainingWork:
 
     def reason_to_stop(self, table: LeaseTable, now: float, *, all_done: bool) -> str:
         """Poll this. ``all_done`` means that all replicas have finished their own work."""
-        if table.lease_count:
+        candidates, _ = table.scan(CANDIDATE_LEASES.encode(), b"", 0, CANDIDATES_SCANNED, table.time_ms)
+        if has_work := table.lease_count > len(candidates):
             self._leases_seen_at = now
         # Processes without a node of their own may still be working. A worker renews its leases through a session.
-        if table.lease_count and table.session_count:
+        if has_work and table.session_count:
             self._worker_seen_at = now
         if all_done and now - self._worker_seen_at >= IDLE_S:
             return "all_closing"

@@ -12,6 +12,7 @@ import pytest
 
 import tenure
 from tenure.core.backend import is_draining
+from tenure.electors.candidates.roster import roster_name
 from tests.support import eventually
 from tests.support.nodes import free_ports
 
@@ -109,6 +110,8 @@ def test_drain_ends_when_a_stopped_node_returns(group: Group) -> None:
 
 def test_drain_ends_when_the_last_lease_is_released(group: Group) -> None:
     first, second, busy = group.start()
+    # A candidate's lease is not work.
+    assert busy.acquire(roster_name("work"), lease_time=600, timeout=30)
     lease = hold(busy)
     first.close()
     closing = group.close(second)
