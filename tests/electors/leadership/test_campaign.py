@@ -22,6 +22,7 @@ from tenure.electors.leadership.campaign import backoff
 from tenure.electors.reports.records import ElectionEntry, Handover, Term
 from tenure.electors.reports.status import request_step_down
 from tenure.electors.runs.background import background
+from tenure.observe.listeners import ElectionEvent, ElectionListener
 from tenure.runtime import logs
 from tenure.runtime.steps import without_loop
 from tenure.strategic import RandomStrategy, RankedStrategy, WeightedRandomStrategy
@@ -122,7 +123,7 @@ def test_preempted_work_stops_under_a_renewed_lease_and_runs_again_later(electio
         assert (running.result(20), len(starts)) == ("finished", 2)
 
 
-def test_preempted_async_work_is_cancelled_before_the_release() -> None:
+def test_preempted_async_work_is_cancelled_before_the_release(tenure_fake: FakeCoordinator) -> None:
     events = []
 
     async def work(rank: int) -> None:
@@ -134,19 +135,22 @@ def test_preempted_async_work_is_cancelled_before_the_release() -> None:
             events.append(f"stop {rank}")
 
     async def main() -> None:
-        async with tenure.aio.local() as coordinator:
-            latches, runs = [], []
-            for rank in (2, 1):
-                options = ElectionOptions(lease_time=10, node_id=str(rank))
-                latches.append(
-                    tenure.aio.LeaderLatch(coordinator, options, strategy=RankedStrategy(), rank=rank, preempt_after=0)
-                )
-                runs.append(asyncio.create_task(latches[-1].run(NAME, work, rank)))
-                await asyncio.to_thread(eventually, functools.partial(events.__contains__, f"start {rank}"), 30)
-            assert not runs[0].done()
-            for latch in latches:
-                await latch.close()
-            assert await asyncio.gather(*runs) == [None, None]
+        latches = []
+        runs = []
+        for rank in (2, 1):
+            options = ElectionOptions(lease_time=10, node_id=str(rank))
+            latches.append(
+                tenure.aio.LeaderLatch(tenure_fake, options, strategy=RankedStrategy(), rank=rank, preempt_after=0)
+            )
+            runs.append(asyncio.create_task(latches[-1].run(NAME, work, rank)))
+            while latches[0].is_leader:
+                tenure_fake.clock.advance(0.1)
+                await tenure_fake.aio.state(NAME)
+            await asyncio.to_thread(eventually, functools.partial(events.__contains__, f"start {rank}"), 30)
+        assert not runs[0].done()
+        for latch in latches:
+            await latch.close()
+        assert await asyncio.gather(*runs) == [None, None]
 
     asyncio.run(main())
     assert events == ["start 2", "stop 2", "start 1", "stop 1"]
@@ -229,6 +233,32 @@ def test_failing_workers_interrupt_ever_more_rarely_and_lead_after_their_repair(
     election.seconds_until(lambda: repaired.is_leader and not problems(), 60)
 
 
+@pytest.mark.shows("M13")
+def test_step_down_before_the_repair_counts_as_another_failed_handover(election: Election) -> None:
+    healthy = election.start(2, preempt_after=1)
+    assert healthy.wait(20)
+
+    def bad_release(hand_over: Callable[[], object]) -> None:
+        with ThreadPoolExecutor() as pool, election.latch(1, preempt_after=1) as preferred:
+            failing = pool.submit(preferred.run, NAME, lambda: 1 / 0)
+            eventually(lambda: "rank1" in election.candidates(), 30)
+            hand_over()
+            assert isinstance(failing.exception(30), ZeroDivisionError)
+        election.seconds_until(lambda: healthy.is_leader)
+
+    def wait_for_problem(text: str) -> None:
+        election.seconds_until(lambda: any(text in each.message for each in election.coordinator.problems()), 30)
+
+    def step_down_too_early() -> None:
+        wait_for_problem("1 in a row")
+        step_down(healthy, 0)
+
+    bad_release(lambda: election.seconds_until(lambda: len(election.terms()) > 1 or not healthy.is_leader))
+    bad_release(step_down_too_early)
+    election.start(1, preempt_after=1)
+    wait_for_problem("2 in a row")
+
+
 @pytest.mark.parametrize(
     ("failed_before", "to", "since", "expected"),
     [
@@ -269,11 +299,16 @@ def test_backoff_follows_from_the_terms_since_the_last_handover(
 @pytest.mark.parametrize("ranked", [True, False])
 def test_step_down_leaves_the_replica_unless_no_other_is_left(election: Election, ranked: bool, aside_s: int) -> None:
     coordinator = election.coordinator
-    led: list[str] = []
+    led: list[str | None] = []
+
+    # Unlike a callback, a listener cannot hold up its latch while the clock advances.
+    class Leaders(ElectionListener):
+        def on_elected(self, event: ElectionEvent) -> None:
+            led.append(event.node_id)
 
     def start(rank: int, worker: str) -> tenure.LeaderLatch:
         plain: dict[str, Any] = {} if ranked else {"strategy": None, "rank": 0, "preempt_after": None}
-        latch = election.latch(rank, worker=worker, on_elected=lambda lease: led.append(lease.node_id), **plain)
+        latch = election.latch(rank, worker=worker, listeners=[Leaders()], **plain)
         latch.start(NAME)
         eventually(lambda: led)
         election.pass_time(3)

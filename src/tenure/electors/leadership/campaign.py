@@ -129,6 +129,8 @@ class Campaign:
         self._aside_until: float | None = None
         # While this process stands aside, the candidates that have left a free slot to it.
         self._idle_standbys: Set[object] = frozenset()
+        # The handover that is due. Despite the backoff, it takes place if this leader steps down or closes.
+        self._handover: Handover | None = None
 
     def publish(self, options: ElectionOptions, on_step_down: Callable[[int, float], object]) -> Participation:
         """List this process in the election. The caller reports its terms. See ``Participation``."""
@@ -170,6 +172,9 @@ class Campaign:
 
     def withdraw(self) -> None:
         """Stop being a candidate. Call this before the release, so that the others do not wait for this process."""
+        if self._handover is not None and self._participation is not None:
+            self._participation.gave_way(self._handover)
+            self._handover = None
         if self._candidacy is not None:
             self._candidacy.close()
             self._candidacy = None
@@ -281,14 +286,16 @@ class Campaign:
         assert self._participation is not None
         view = await read_candidates(self._coordinator, self._name)
         if (pause_s := preemption_in(strategy, view, lease.node_id, self._max_leaders, after_s)) is not None:
+            self._handover = None
             self._participation.warn("")
             return pause_s
         better = next(info.node_id for info, _ in ranking(strategy, view) if is_standby(info))
         election, now = await read_entry(self._coordinator, self._name)
         own = Term(lease.token, lease.slot, 0.0, now - (self._clock() - granted_at))
         failed, until = backoff(election, own, lease.node_id, unit_s := max(after_s, 1.0))
+        self._handover = Handover(lease.token, lease.slot, better, failed)
         if until <= now:
-            self._participation.gave_way(Handover(lease.token, lease.slot, better, failed))
+            self._participation.gave_way(self._handover)
             return None
         log.warning("latch.preemption_delayed name=%s for_s=%.0f", self._name, until - now)
         # One crash is no problem yet.
