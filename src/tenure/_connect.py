@@ -71,6 +71,7 @@ def connect(
             is given and ``TENURE_CONNECT`` is not set, it defaults to ``TENURE_DISCOVER``.
         namespace: separates applications that share a store. Defaults to the one in the URL, or ``"default"``.
         node_id: the label that identifies this lease holder in listings and logs. Defaults to ``hostname:pid``.
+            It must differ between replicas, or a strategy takes them for one candidate.
         secret: Raft only. The group's shared secret, or a mapping from roles to secrets, from which the client picks
             the entry for ``role``. While a secret is being changed, pass ``[new, old]`` in its place.
         tls: Raft only. This client's certificate and key, and the certificate authority. By default TLS is off.

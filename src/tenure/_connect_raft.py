@@ -86,6 +86,7 @@ def join(
         durability: ``"fsync"`` keeps the log safe from power failures. ``"process"`` only protects it from a crash of
             the process.
         node_id: the label that identifies this lease holder in listings and logs. Defaults to ``hostname:pid``.
+            It must differ between replicas, or a strategy takes them for one candidate.
         secret: the secret shared by all nodes and clients, or a mapping with a separate secret for each of ``"peer"``,
             ``"client"`` and ``"admin"``. Use one secret per group. To change it, roll out ``[new, old]`` in its place,
             and then only the new one.

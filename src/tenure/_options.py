@@ -253,7 +253,9 @@ DISCOVER = Option(
     metavar="NAME:PORT",
     choice="target",
 )
-NODE_ID = Option("--node-id", "name of this lease holder in listings (default: HOST:PID)", str, metavar="NAME")
+NODE_ID = Option(
+    "--node-id", "name of this lease holder; must differ between replicas (default: HOST:PID)", str, metavar="NAME"
+)
 TIMEOUT = Option("--timeout", "seconds to wait for a response from the backend", seconds(0.05, 3600), 5.0, metavar="S")
 
 

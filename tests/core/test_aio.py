@@ -149,7 +149,10 @@ asyncio.run(main())
             'tenure.LeaderElector(coordinator).run_if_leader("job", int)',
             "await tenure.aio.LeaderElector.run_if_leader(…) instead",
         ),
-        ('tenure.LeaderElector(coordinator).leading("job").__enter__()', "use async with instead"),
+        (
+            'tenure.LeaderElector(coordinator).leading("job").__enter__()',
+            "use async with and the class from tenure.aio instead",
+        ),
     ],
 )
 def test_blocking_call_on_event_loop_warns_once(first: str, expected: str) -> None:

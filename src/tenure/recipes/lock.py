@@ -91,8 +91,8 @@ class _Block:
 class Lock(Limit):
     """A lock across all processes. Use it as ``with lock as lease:`` or ``@lock``, from any thread.
 
-    Its lease is renewed until the block ends, and expires if the process dies. Unlike the slot of a ``Limit``, it is
-    not taken away from a job that has timed out or been cancelled.
+    Its 10-second lease is renewed until the block ends, and expires if the process dies. Unlike the slot of a
+    ``Limit``, it is not taken away from a job that has timed out or been cancelled.
 
     Args:
         coordinator: from ``tenure.join``, ``tenure.connect`` or ``tenure.local``.

@@ -55,9 +55,11 @@ def report_blocked_loop() -> None:
     owner = inner.f_locals.get("self")
     if owner is not None:
         method = f"{type(owner).__name__.removeprefix('Thread').removeprefix('Future')}.{method}"
-    instead = "use async with instead" if method.endswith("__") else f"await tenure.aio.{method}(…) instead"
+    instead = (
+        "use async with and the class from tenure.aio" if method.endswith("__") else f"await tenure.aio.{method}(…)"
+    )
     logger.warning(
-        "loop.blocked by=%s at=%s:%d hint=this call blocks the event loop; %s (logged once)",
+        "loop.blocked by=%s at=%s:%d hint=this call blocks the event loop; %s instead (logged once)",
         method, frame.f_code.co_filename, frame.f_lineno, instead,
     )  # fmt: skip
 

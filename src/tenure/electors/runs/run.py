@@ -212,5 +212,5 @@ def not_granted(name: str) -> NotLeaderError:
     """Return the error for a ``with`` block that could not acquire its lease."""
     return NotLeaderError(
         f"the lease on {name!r} was not granted within the wait time, because others hold it or are waiting for it",
-        "increase wait_time, or use leading(name, optional=True) to get None instead of this error",
+        "increase wait_time, or catch NotLeaderError to skip the work",
     )
