@@ -35,7 +35,7 @@ def test_whole_loop_waits_for_retry_after_and_a_declined_card_is_tried_again(tmp
         shop.start_worker()
         eventually(lambda: shop.stripe.charged() == shop.customers[:-1], 90, "the other customers are charged")
         eventually(lambda: not list(jobs.runs("billing")), 90, "all runs have finished")
-        assert [run.error for run in jobs.runs("billing", state="cancelled")] == ["card_declined"]
+        eventually(lambda: [run.error for run in jobs.runs("billing", state="cancelled")] == ["card_declined"], 90)
 
         shop.stripe.declined = set()
         jobs.run_now("billing")

@@ -48,13 +48,13 @@ class Shop:
         return bill
 
 
-def test_cancel_ends_a_run_with_its_reason_and_without_an_alarm(tenure_local: tenure.Coordinator) -> None:
+def test_cancel_ends_a_run_with_its_reason_and_without_an_alarm(tenure_fake: FakeCoordinator) -> None:
     errors: list[object] = []
-    job = tenure.job(tenure_local, "job", on_error=lambda *args: errors.append(args))(lambda run: Shop().charge(""))
+    job = tenure.job(tenure_fake, "job", on_error=lambda *args: errors.append(args))(lambda run: Shop().charge(""))
     run = job.run("a")
-    assert (run.state, run.error, errors, tenure_local.jobs.problems()) == ("cancelled", "card declined", [], [])
+    assert (run.state, run.error, errors, tenure_fake.jobs.problems()) == ("cancelled", "card declined", [], [])
     with pytest.raises(tenure.UsageError, match="final"):
-        tenure_local.jobs.retry("job", "a")
+        tenure_fake.jobs.retry("job", "a")
 
 
 def test_each_loop_tries_declined_cards_with_a_new_key(coordinator: tenure.Coordinator) -> None:
@@ -100,17 +100,17 @@ def test_key_stays_until_an_unknown_call_is_resolved(tenure_fake: FakeCoordinato
 @pytest.mark.parametrize("once_per", ["run", "item"])
 @pytest.mark.parametrize("by", ["code", "operator"])
 def test_retry_resumes_a_cancelled_item(
-    tenure_local: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch, once_per: str, by: str
+    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch, once_per: str, by: str
 ) -> None:
     monkeypatch.setattr(sweep, "DETAILS_KEPT", 1)
     shop = Shop(declines=by == "code")
     shop.errors = [tenure.NonRetryableError()] * 2 if by == "operator" else []
-    (job := shop.job(tenure_local, [1, 2], once_per)).run("a")
-    for id in states(tenure_local):
-        tenure_local.jobs.cancel("job", id)
+    (job := shop.job(tenure_fake, [1, 2], once_per)).run("a")
+    for id in states(tenure_fake):
+        tenure_fake.jobs.cancel("job", id)
     sweep_now(job)
     shop.declines = False
-    tenure_local.jobs.retry("job", "a:1")
+    tenure_fake.jobs.retry("job", "a:1")
     assert (job.run("a").item_counts, len(shop.written)) == (ItemCounts(done=1, cancelled=1), 2)
 
 
@@ -132,32 +132,32 @@ def test_done_item_is_only_repeated_with_again(coordinator: tenure.Coordinator, 
                 coordinator.jobs.retry("job", done.id, again=again)
 
 
-def test_again_repeats_a_step_that_has_returned_a_decline(tenure_local: tenure.Coordinator) -> None:
+def test_again_repeats_a_step_that_has_returned_a_decline(tenure_fake: FakeCoordinator) -> None:
     answers = ["declined", "paid"]
 
-    @tenure.job(tenure_local, "job", each=pages([1]), once_per="item")
+    @tenure.job(tenure_fake, "job", each=pages([1]), once_per="item")
     def job(run: Run, item: int) -> None:
         if run.step("charge", lambda key: answers.pop(0)) == "declined":
             raise tenure.Cancel("card declined")
 
     assert [job.run(id).item_counts for id in "ab"] == [ItemCounts(cancelled=1)] * 2
-    tenure_local.jobs.retry("job", "b:1", again=True)
+    tenure_fake.jobs.retry("job", "b:1", again=True)
     assert job.run("c").item_counts == ItemCounts(done=1)
 
 
-def test_again_does_not_forget_an_unknown_call(tenure_local: tenure.Coordinator) -> None:
+def test_again_does_not_forget_an_unknown_call(tenure_fake: FakeCoordinator) -> None:
     shop = Shop()
     shop.errors = [TimeoutError()]
-    assert shop.job(tenure_local).run("a").item_counts == ItemCounts(cancelled=1)
+    assert shop.job(tenure_fake).run("a").item_counts == ItemCounts(cancelled=1)
     with pytest.raises(tenure.UsageError, match="outcome is unknown"):
-        tenure_local.jobs.retry("job", "a:1", again=True)
+        tenure_fake.jobs.retry("job", "a:1", again=True)
 
 
-def test_cancel_before_a_step_does_not_hide_its_unknown_call(tenure_local: tenure.Coordinator) -> None:
+def test_cancel_before_a_step_does_not_hide_its_unknown_call(tenure_fake: FakeCoordinator) -> None:
     shop = Shop(declines=False)
     shop.errors = [TimeoutError()]
 
-    @tenure.job(tenure_local, "job", **QUICK)
+    @tenure.job(tenure_fake, "job", **QUICK)
     def job(run: Run) -> None:
         if shop.answers:
             raise tenure.Cancel("the order was withdrawn")
@@ -165,24 +165,55 @@ def test_cancel_before_a_step_does_not_hide_its_unknown_call(tenure_local: tenur
 
     job.run("a")
     assert job.run("a").state == "in_doubt"
-    tenure_local.jobs.resolve("job", "a", done=True)
+    tenure_fake.jobs.resolve("job", "a", done=True)
     assert job.run("a").state == "cancelled"
 
 
-def test_new_keys_survive_a_death_and_a_decline(tenure_local: tenure.Coordinator) -> None:
+def test_new_keys_survive_a_death_and_a_decline(tenure_fake: FakeCoordinator) -> None:
     shop = Shop()
-    job = shop.job(tenure_local)
+    job = shop.job(tenure_fake)
     for declined, paid in ("ab", "cd"):
-        crash(tenure.job(tenure_local, "job", each=pages([1]), once_per="item")(kill), declined)
+        crash(tenure.job(tenure_fake, "job", each=pages([1]), once_per="item")(kill), declined)
         for id in (declined, paid):
             shop.declines = id == declined
             job.run(id)
-        tenure_local.jobs.retry("job", f"{paid}:1", again=True)
+        tenure_fake.jobs.retry("job", f"{paid}:1", again=True)
     assert list(shop.answers.values()) == ["declined", "paid"] * 2
 
 
 @pytest.mark.parametrize("id", ["a", "a:1", "a:2"])
-def test_again_needs_an_item_that_loops_skip(tenure_local: tenure.Coordinator, id: str) -> None:
-    Shop(declines=False).job(tenure_local, once_per="run").run("a")
+def test_again_needs_an_item_that_loops_skip(tenure_fake: FakeCoordinator, id: str) -> None:
+    Shop(declines=False).job(tenure_fake, once_per="run").run("a")
     with pytest.raises(tenure.UsageError, match="has no item"):
-        tenure_local.jobs.retry("job", id, again=True)
+        tenure_fake.jobs.retry("job", id, again=True)
+
+
+@pytest.mark.parametrize("declines", [True, False], ids=["declined", "again"])
+def test_operator_makes_loops_skip_an_item_that_they_would_resume(tenure_fake: FakeCoordinator, declines: bool) -> None:
+    jobs = tenure_fake.jobs
+    shop = Shop(declines=declines)
+    (job := shop.job(tenure_fake)).run("a")
+    if not declines:
+        jobs.retry("job", "a:1", again=True)
+    jobs.cancel("job", "a:1")
+    assert (job.run("b").item_counts, len(shop.answers)) == (ItemCounts(skipped=1), 1)
+    with pytest.raises(tenure.UsageError, match="retry job a:1$" if declines else "retry job a:1 --again$"):
+        jobs.cancel("job", "a:1")
+    jobs.retry("job", "a:1", again=not declines)
+    job.run("c")
+    assert len(shop.answers) == 2
+
+
+@pytest.mark.parametrize("killed", [2, 3, 4])
+def test_interrupted_loop_still_counts_an_item_that_the_next_has_resumed(
+    tenure_fake: FakeCoordinator, killed: int
+) -> None:
+    @tenure.job(tenure_fake, "job", each=pages(range(1, 6)), once_per="item")
+    def job(run: Run, item: int) -> None:
+        if (item, run.attempt) == (killed, 1):
+            kill()
+        if item == 2:
+            raise tenure.Cancel("card declined")
+
+    crash(job)
+    assert [job.run(id).item_counts for id in "aba"][::2] == [ItemCounts(done=4, cancelled=1)] * 2

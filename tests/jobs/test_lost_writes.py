@@ -120,6 +120,7 @@ def test_steps_without_a_key_wait_for_an_operator(tenure_fake: FakeCoordinator, 
     assert run.doubt is not None
     assert (run.doubt.sent, run.doubt.key in service.by_key) == (backup.taken, True)
     assert "has lost writes since" in str(run.error)
+    assert "'tenure jobs resolve job a'" in jobs.problems()[0].message
     assert (service.effects, "job:in_doubt" in problem_ids(tenure_fake)) == ({"first": 1, "second": 1}, True)
     for step in ("first", "second"):
         assert getattr(only(tenure_fake).doubt, "step", None) == step

@@ -37,6 +37,7 @@ class RunView:
         steps: one dict per step, with ``name``, ``done`` and ``result_missing``. A step whose outcome is
             unknown also has ``key``, ``token``, ``node_id`` and ``sent``.
         command: ``"retry"`` or ``"again"``, if that command applies to this finished item.
+        released: a loop would resume this cancelled item, unless an operator cancels it too.
         not_kept: a sentence about the details that the backend has dropped.
         args: one entry per argument. Like the ``result`` of a step, it is only added by ``with_values``.
     """
@@ -62,6 +63,7 @@ class RunView:
     steps: Sequence[dict[str, Any]] = ()
     not_kept: str | None = None
     command: str | None = None
+    released: bool = False
     args: Sequence[Confidential] = ()
 
     @property
@@ -82,7 +84,7 @@ def from_record(run: StoredRun, now: float) -> RunView:
         steps.append({"name": name, "done": step.done, "result_missing": step.result_missing})
         for call in step.intents[-1:]:
             steps[-1].update(key=step.key, token=call.token, node_id=call.node_id, sent=call.sent)
-    is_skipped = run.state == "done" and keys.is_once_per_item(run.key)
+    is_skipped = run.finished and not run.is_released and keys.is_once_per_item(run.key)
     return RunView(
         run.id,
         shown_state(run, now),
@@ -103,6 +105,7 @@ def from_record(run: StoredRun, now: float) -> RunView:
         steps=steps,
         not_kept=NOT_KEPT.get(kept_of(run)),
         command="retry" if run.is_cancelled_item and run.work.attempt else "again" if is_skipped else None,
+        released=run.is_released,
     )
 
 

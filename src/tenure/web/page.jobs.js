@@ -137,9 +137,14 @@ function finishedItemAction({ name }, { id, command }) {
     : button("Retry", jobCommand(retry, { command, name, id }, `Run ${id} will be retried.`));
 }
 
+function skipAction({ name }, { id }) {
+  const question = { title: `Make loops skip ${id}?`, confirmLabel: "Skip from now on", danger: true, message: "No loop resumes this item until you retry it." };
+  return button("Skip item", jobCommand(question, { command: "cancel", name, id }, `Loops skip ${id}.`));
+}
+
 function runActions(job, run, all) {
   if (!app.admin) return [];
-  if (!isOpen(run)) return [all && given(run.items) && rerunAction(job, run), run.command && finishedItemAction(job, run), run.command === "retry" && openStep(run) && resolveActions(job, run)];
+  if (!isOpen(run)) return [all && given(run.items) && rerunAction(job, run), run.command && finishedItemAction(job, run), all && run.released && skipAction(job, run), run.command === "retry" && openStep(run) && resolveActions(job, run)];
   const body = { name: job.name, id: run.id };
   const stranded = run.state === "ready" && given(job.version) && run.version > job.version;
   const version = stranded ? ` The run moves from version ${run.version} to version ${job.version} of the job.` : "";

@@ -250,6 +250,7 @@ def test_made_up_times_take_turns_with_due_ones(tenure_fake: FakeCoordinator, ca
 @pytest.mark.shows("M24")
 @pytest.mark.parametrize("command", ["make up", "dismiss"])
 def test_skipped_time_is_a_problem_until_it_is_handled(tenure_fake: FakeCoordinator, command: str) -> None:
+    Timeline(tenure_fake, HOUR)
     jobs = tenure_fake.jobs
     with JobDriver(periodic(tenure_fake, "job", print, every=HOUR)) as driver:
         first, second = skip_hours(driver, 2)

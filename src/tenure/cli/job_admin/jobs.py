@@ -367,7 +367,7 @@ def _show(coordinator: Coordinator, args: argparse.Namespace) -> int:
         emit(f"\nStep {printable(name)} is done, but its result could not be stored. If the run needs it, supply it ")
         emit(f"with 'tenure jobs resolve JOB ID --step {printable(name)} --done --result JSON'.\n")
     _section("Calls whose outcome is unknown", calls and _calls_table(calls))
-    if calls and run.state == "cancelled" and not (record.item and record.item.released):
+    if calls and run.state == "cancelled" and not record.is_released:
         emit("\nThe run is cancelled, so the call will not be repeated. Check whether it took effect.\n")
     elif run.doubt is not None:
         emit("\nCheck whether the call took effect, and record the outcome with 'tenure jobs resolve'.\n")

@@ -242,7 +242,7 @@ class AsyncJobs:
         id = id_text(id)
         stored = pack(result, "the result", RESULT_MAX_BYTES)
         storage = self._storage
-        run = await self._open_run(name, id, or_cancelled_item=True)
+        run = await self._open_run(name, id, _can_continue)
         supplies_result = done and not run.finished and token is None and (result is not None or step)
         if supplies_result and (missing := _step_without_result(run, step)) is not None:
             missing.result = stored
@@ -294,7 +294,7 @@ class AsyncJobs:
         if arguments.flag(again, "again"):
             return await reruns.do_again(storage, job_name(name), id)
         for pause_s in OWNER_WAIT_S:
-            if (run := await self._open_run(name, id, or_cancelled_item=True)).finished:
+            if (run := await self._open_run(name, id, _can_continue)).finished:
                 states.revive(run)
             if run.owner is None or await self._was_abandoned(run):
                 if not arguments.flag(force, "force"):
@@ -338,13 +338,14 @@ class AsyncJobs:
         overlap with the job's next run. The cancelled run still shows any step whose outcome is unknown. Cancelling a
         loop also cancels the items that it is executing, but not those that are waiting for a retry or an operator.
         A ``rerun`` continues the cancelled items, and with ``once_per="item"``, so does a later loop. An item that you
-        cancel by its own id only continues after ``retry``. Any other cancellation is final.
+        cancel by its own id only continues after ``retry``, even if it had raised ``Cancel`` or was to be done
+        ``again``. Any other cancellation is final.
 
         Raises:
             UsageError: the run does not exist or has already finished.
         """
         id = id_text(id)
-        run = await self._write_cancellation(name, await self._open_run(name, id))
+        run = await self._write_cancellation(name, await self._open_run(name, id, lambda run: run.is_released))
         await self._record_history(name)
         if run is not None and run.state != "cancelled":
             raise UsageError(f"run {id!r} of {name!r} is {run.state}", "it finished before it could be cancelled")
@@ -358,7 +359,9 @@ class AsyncJobs:
         cancel_requested = False
         run: StoredRun | None = found
         try:
-            while run is not None and not run.finished:
+            while run is not None and (not run.finished or run.is_released):
+                if run.finished:
+                    states.revive(run)
                 try:
                     await storage.apply(run, states.cancelled())
                 except VersionConflictError:
@@ -558,19 +561,23 @@ class AsyncJobs:
                 return about
         raise _unknown(name)
 
-    async def _open_run(self, name: str, id: str, *, or_cancelled_item: bool = False) -> StoredRun:
-        """Read an unfinished run, or raise UsageError."""
+    async def _open_run(self, name: str, id: str, accepts_finished: Callable[[StoredRun], bool]) -> StoredRun:
+        """Read a run that is unfinished or accepted, or raise UsageError."""
         if (run := await self._storage.find(job_name(name), id)) is None:
             await OutboxMover(self._storage).move(name, [id])
             run = await self._storage.find(name, id)
-        if run is None or (run.finished and not (or_cancelled_item and run.is_cancelled_item and run.work.attempt)):
+        if run is None or (run.finished and not accepts_finished(run)):
             raise UsageError(f"job {name!r} has no open run {id!r}", _why_not_open(run))
         return run
 
 
+def _can_continue(run: StoredRun) -> bool:
+    return run.is_cancelled_item and run.work.attempt > 0
+
+
 def _why_not_open(run: StoredRun | None) -> str:
     if run is None:
-        return "it was never submitted, or it has finished"
+        return "it was never submitted, or it has finished. An item gets a new id when a later loop resumes it"
     items = ". Its failed items have their own ids, and 'rerun' processes the items that it missed" * bool(run.loop)
     return search.fate_of_item(run) or f"it is {run.state}, which is final. To repeat its work, submit a new id{items}"
 

@@ -6,6 +6,7 @@ with the job's ``late_after``, or reports a state that only a person can end. Th
 
 from __future__ import annotations
 
+import shlex
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, Literal, NamedTuple, get_args
@@ -297,9 +298,12 @@ def _late_outbox(job: JobStatus, now: float) -> Iterator[Diagnosis]:
 def _in_doubt(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     if runs := [run for run in job.open if run.state == "in_doubt"]:
         sent = [found[1].intents[-1].sent for run in runs if (found := run.work.open_step())]
-        message = f"{_runs(job, runs, 'is in doubt', 'are in doubt')}: {runs[0].error}"
+        message = f"{_runs(job, runs, 'is in doubt', 'are in doubt')}: {runs[0].error}".rstrip(".")
         if sum(call is not None and not call.node_id for call in map(open_call, runs)) > 1:
             message += f". 'tenure jobs resolve {job.name} --incident' resolves all doubts about lost writes."
+        else:
+            which = f"{job.name} {shlex.quote(runs[0].id)}"
+            message += f". Check the call, then run 'tenure jobs resolve {which}' with --done or --not-done."
         yield Diagnosis("in_doubt", min(sent, default=runs[0].updated), message, _count(job, runs), runs[0])
 
 

@@ -88,7 +88,7 @@ async def do_again(storage: JobStorage, job: str, id: str) -> None:
                 f'job {job!r} has no item {id!r} with once_per="item"',
                 f"'tenure jobs show {job} --item ITEM' shows an item's id; to repeat other work, start a new run",
             )
-        if run.state != "done" and not (run.is_cancelled_item and run.work.steps and not run.work.open_step()):
+        if not run.finished or run.work.open_step() or (run.is_released and not run.work.steps):
             raise UsageError(
                 f"item {id!r} of {job!r} is {run.state}, and cannot be done again",
                 "it must be done, or cancelled after a step and without a call whose outcome is unknown",
@@ -113,18 +113,16 @@ async def make_up(storage: JobStorage, about: Registration, due: datetime, *, fo
         raise UsageError(f"{what} was not made up, because {_SHARES_ITEMS}", _FORCE)
 
     def change(control: Control) -> None:
-        control.make_up_ms = sorted({*cursor.to_make_up(control), *_later(control, cursor), due_ms})
+        # Somebody else may have requested times that were skipped after the cursor was read.
+        control.make_up_ms = sorted(
+            {due_ms, *(each for each in control.make_up_ms if each > cursor.last_ms or cursor.skip_of(each))}
+        )
         if len(control.make_up_ms) > MAKE_UP_MAX:
             raise UsageError(
                 f"{MAKE_UP_MAX} times of {about.name!r} are already waiting to be made up", "wait until they have run"
             )
 
     await storage.change_control(about.name, change)
-
-
-def _later(control: Control, cursor: Cursor) -> list[int]:
-    """Return the times that were skipped, and requested by somebody else, after ``cursor`` was read."""
-    return [due_ms for due_ms in control.make_up_ms if due_ms > cursor.last_ms]
 
 
 async def _checked_skip(storage: JobStorage, about: Registration, cursor: Cursor, due_ms: int) -> Skip:

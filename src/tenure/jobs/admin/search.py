@@ -237,11 +237,11 @@ def fate_of_item(run: StoredRun) -> str | None:
     """Return what loops do with a finished item that has ``once_per="item"``, or None for any other run."""
     if not run.finished or not keys.is_once_per_item(run.key):
         return None
-    if run.item is not None and run.item.released:
+    if run.is_released:
         return "it is cancelled, and the next loop that meets it resumes it"
     command = f"tenure jobs retry {run.job} {shlex.quote(run.id)}"
-    if run.state == "done":
-        return f"it is done, so loops skip it. To repeat it with new keys, run: {command} --again"
+    if run.state == "done" or not run.work.attempt:
+        return f"it is {run.state}, so loops skip it. To repeat it with new keys, run: {command} --again"
     return f"it is cancelled, so loops skip it. To resume it, run: {command}"
 
 

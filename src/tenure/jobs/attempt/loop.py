@@ -22,7 +22,7 @@ from tenure.jobs.model.codec import size_of
 from tenure.jobs.model.records import Cursor, JobHistory, LoopProgress, StoredRun, Swept
 from tenure.jobs.model.times import ms_of
 from tenure.jobs.model.values import Item, as_item, item_text
-from tenure.jobs.storage import ID_MAX_CHARACTERS, capacity, key_of, keys, queues
+from tenure.jobs.storage import ID_MAX_CHARACTERS, capacity, key_of, keys, listing, queues
 from tenure.jobs.sweep import SEEN_RESOLUTION, outcomes_since, retained_since
 from tenure.runtime.errors import Unavailable, VersionConflictError
 
@@ -30,6 +30,7 @@ from tenure.runtime.errors import Unavailable, VersionConflictError
 BATCH_S: Final = 0.2
 BATCH_MAX: Final = 128
 BATCH_MAX_BYTES: Final = 8192
+RECOUNT_MAX: Final = 5000
 # An estimate of the space that the run of an item needs.
 ITEM_BYTES: Final = 512
 # A loop that waits for space or for the items of other loops looks again after this long.
@@ -157,6 +158,14 @@ class Loop:
         if self._met:
             await self._save()
 
+    async def recount(self) -> None:
+        """Count the outcomes that an interrupted attempt has missed, before the next loop takes over those items."""
+        found = await listing.troubled_items(self._storage, self._job.name, self._run.created - 1e-3, RECOUNT_MAX)
+        own = [run.state for run in found if self.owns(run)]
+        missed = max(0, own.count("cancelled") - self.progress.cancelled)
+        self.progress.cancelled += missed
+        self.progress.unfinished = max(0, self.progress.unfinished - missed, len(own) - self.progress.cancelled)
+
     def note_full_scan(self) -> None:
         """Record that every item has a run, which lets the items that this loop has not met expire."""
         run = self._run
@@ -172,7 +181,9 @@ class Loop:
             self._resumed.clear()
             await self._save()
         if not self._page:
-            await self._fetch_page()
+            if ended := await self.supervisor.call(self._run.work, next_page(self.position(), self._page), "each"):
+                raise ended
+            self.exhausted = not self._page
             return
         batch = self._take_batch(least)
         self.progress.pending += batch
@@ -190,21 +201,14 @@ class Loop:
             raise self.postponed(error.detail, RECHECK_S) from None
         self._to_create += runs
 
-    async def _fetch_page(self) -> None:
-        if ended := await self.supervisor.call(self._run.work, next_page(self.position(), self._page), "each"):
-            raise ended
-        self.exhausted = not self._page
-
     def position(self) -> Item | None:
         return self.progress.pending[-1] if self.progress.pending else self.progress.after
 
     def _take_batch(self, least: int) -> list[Item]:
         now = self.supervisor.clock()
-        wanted = least
+        in_time = int(self._batch_size * BATCH_S / max(now - self._batch_began, 1e-3))
         # A direct worker gets no notification of a cancellation, so it saves before it starts anything.
-        if not self.claim.worker.direct:
-            in_time = int(self._batch_size * BATCH_S / max(now - self._batch_began, 1e-3))
-            wanted = max(least, min(in_time, 2 * self._batch_size, BATCH_MAX))
+        wanted = least if self.claim.worker.direct else max(least, min(in_time, 2 * self._batch_size, BATCH_MAX))
         batch = [self._checked(self._page.popleft(), self.position())]
         size = 0
         # An invalid item starts a batch of its own, so that the items before it are processed.
@@ -270,7 +274,7 @@ class Loop:
         # An item that this loop has resumed has the instance of an earlier loop.
         is_own = found.instance == run.instance or (per_item and keys.loop_slot(found) == keys.loop_slot(run))
         is_new = is_own and item in self._resumed and found.created >= (self.progress.rerun_at or 0.0)
-        if found.item is not None and found.item.released and (per_item or is_own) and not is_new:
+        if found.is_released and (per_item or is_own) and not is_new:
             # Resolutions and the rows of transactional steps belong to the old instance.
             run.revision = found.revision
             run.instance = found.instance
@@ -285,10 +289,8 @@ class Loop:
             self.progress.progressed_at = self._storage.now()
         if per_item:
             await self._note_seen(found)
-        if is_new or not self.progress.has_counted(item):
-            self._met[item] = "started" if is_own else "skipped"
-        else:
-            self._met[item] = "counted"
+        is_counted = not is_new and self.progress.has_counted(item)
+        self._met[item] = "counted" if is_counted else "started" if is_own else "skipped"
         return False
 
     async def _note_seen(self, found: StoredRun) -> None:
@@ -325,7 +327,7 @@ class Loop:
         async def check(item: Item) -> None:
             found = await storage.peek(key_of(self._new_item(item)))
             # A cancelled item may be the very record that this loop has replaced.
-            if found is None or (found.item is not None and found.item.released):
+            if found is None or found.is_released:
                 # The next attempt creates the run again, after it has noted which steps may already have been executed.
                 raise EndAttempt(states.postponed(self._run, "the store may have lost an item's run", storage.now()))
 

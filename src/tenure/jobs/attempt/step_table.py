@@ -288,8 +288,8 @@ class StepTransaction:
         changes: dict[tuple[str, tuple[float, ...]], list[str]] = {}
         for key, run_key, instance, ended in rows:
             run = runs[run_key]
-            # A later loop may continue an item that was cancelled with its loop.
-            over = run is None or run.instance != instance or (run.finished and not (run.item and run.item.released))
+            # A later loop or an operator may continue a cancelled item.
+            over = run is None or run.instance != instance or (run.finished and not run.is_cancelled_item)
             postpone = f"UPDATE tenure_steps SET ended = {int(over)}, check_at = ?", (now + self._job.retention,)
             changes.setdefault(("DELETE FROM tenure_steps", ()) if over and ended else postpone, []).append(key)
         async with database.transaction():

@@ -11,7 +11,7 @@ import contextlib
 import copy
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from tenure.electors.context import AnyLease
 from tenure.jobs.attempt.claim import LEASE_WAIT_S, Worker
@@ -258,19 +258,14 @@ async def _decide(job: Definition, waiting_since_ms: int) -> tuple[Cursor, Decis
     is_urgent = decision.due_ms is not None and _due_time_goes_first(plan, cursor, control)
     if (wanted := cursor.to_make_up(control)) and not is_urgent and not _is_paused(job):
         decision = Decision(None, cursor.last_ms, [])
-        run = _made_up_run(job, cursor, wanted[0])
+        run = _run_for(job, wanted[0], made_up=True)
+        run.outcomes_since = skip.outcomes_since if (skip := cursor.skip_of(wanted[0])) else None
     elif decision.due_ms is not None:
-        run = job.new_run(run_id(decision.due_ms))
-        run.origin.due_ms = decision.due_ms
+        run = _run_for(job, decision.due_ms)
     elif control.requested_ms > cursor.followed_ms and not control.request_is_paused and job.version >= control.below:
         # All workers derive the same id from the request. It is shifted by 1 ms if it coincides with a scheduled time.
         due_ms = control.requested_ms + (plan.newest(control.requested_ms) == control.requested_ms)
-        run = job.new_run(run_id(due_ms))
-        run.origin.due_ms = due_ms
-        run.origin.requested = True
-        run.origin.bypassed_pause = control.paused_since_ms
-    if run is not None:
-        run.origin.unverified = True
+        run = _run_for(job, due_ms, requested=True, bypassed_pause=control.paused_since_ms)
     return cursor, decision, run
 
 
@@ -279,13 +274,9 @@ def _due_time_goes_first(plan: Plan, cursor: Cursor, control: Control) -> bool:
     return plan.catch_up == "none" or any(run_id(each) == cursor.newest for each in control.make_up_ms)
 
 
-def _made_up_run(job: Definition, cursor: Cursor, due_ms: int) -> StoredRun:
+def _run_for(job: Definition, due_ms: int, **origin: Any) -> StoredRun:
     run = job.new_run(run_id(due_ms))
-    skip = cursor.skip_of(due_ms)
-    assert skip is not None
-    run.origin.due_ms = due_ms
-    run.origin.made_up = True
-    run.outcomes_since = skip.outcomes_since
+    run.origin = replace(run.origin, due_ms=due_ms, unverified=True, **origin)
     return run
 
 
@@ -321,10 +312,8 @@ async def _start(
     if job.starts_only_retries:
         return Disposition("not_now")
     created = await storage.create(run, wake=False)
-    if not await _advance(job, cursor, decision, run):
-        return Disposition("taken")
-    found = run if created else await storage.peek(run.key)
-    if found is None:
+    has_advanced = await _advance(job, cursor, decision, run)
+    if not has_advanced or (found := run if created else await storage.peek(run.key)) is None:
         return Disposition("taken")
     # This worker has just advanced the cursor to the run.
     found.origin.unverified = False

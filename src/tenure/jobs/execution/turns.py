@@ -82,15 +82,9 @@ async def take_turn(job: Definition, worker: Worker, runner: Runner, kind: queue
             return Disposition("idle")
         if kind == "item":
             return await Items(job, worker, runner, held).retry(after_loop=False)
-        return await _attempt_next(job, worker, runner, held, Want("", due, job.version, 1))
-
-
-async def _attempt_next(
-    job: Definition, worker: Worker, runner: Runner, held: Sequence[AnyLease], want: Want
-) -> Disposition:
-    (taken,) = await job.io.take([want])
-    for run in readable_runs(taken.records):
-        return (await attempt(job, worker, runner, run, held))._replace(again_in_s=taken.next_in_s)
+        (taken,) = await job.io.take([Want("", due, job.version, 1)])
+        for run in readable_runs(taken.records):
+            return (await attempt(job, worker, runner, run, held))._replace(again_in_s=taken.next_in_s)
     # An unreadable run stays reserved for a moment, so the next turn gets the run behind it.
     return Disposition("taken") if taken.records else Disposition("idle", again_in_s=taken.next_in_s)
 

@@ -363,6 +363,10 @@ class StoredRun(Stored):
         """Such a run keeps its steps and arguments, because a loop or an operator may continue it."""
         return self.item is not None and self.state == "cancelled"
 
+    @property
+    def is_released(self) -> bool:
+        return self.item is not None and self.item.released
+
 
 @dataclass
 class Resolution(Stored):

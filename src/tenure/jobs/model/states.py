@@ -488,7 +488,7 @@ def reopen(run: StoredRun, now: float) -> None:
 
 
 def revive(run: StoredRun) -> None:
-    """Reopen a cancelled item, so that it can be retried. The cancellation stays in its list of failures."""
+    """Reopen a cancelled item, to retry it or to cancel it for good. The cancellation stays in its list of failures."""
     assert run.item is not None
     cancellation = Failure(run.ended or 0.0, run.error or "it was cancelled", run.execution.node_id)
     run.failures = [*run.failures, cancellation][-FAILURES_KEPT:]
