@@ -376,6 +376,22 @@ def test_later_loop_does_not_repeat_the_commit_of_a_cancelled_item(
 
 
 @kinds("sqlite")
+def test_late_retry_does_not_repeat_the_commit_of_a_cancelled_item(shop: Shop, fake: FakeCoordinator) -> None:
+    def loop(*items: int) -> Any:
+        return crediting(shop, fake, each=pages(items), once_per="item", retention=60)
+
+    definition_of(job := loop(1)).probe = lambda when, step: when == "after" and kill()
+    crash(job)
+    fake.jobs.cancel("job", "a:1")
+    for item in (2, 3, 4):
+        fake.clock.advance(61)
+        loop(1, item).run(item)
+    fake.jobs.retry("job", "a:1")
+    loop(1).run("b")
+    assert (shop.credits, stored(fake, "a:1").state) == (["1", "2", "3", "4"], "done")
+
+
+@kinds("sqlite")
 def test_id_runs_again_after_its_retention(shop: Shop, fake: FakeCoordinator) -> None:
     job = crediting(shop, fake, retention=60)
     declare_restore(fake.jobs)
