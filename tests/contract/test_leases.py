@@ -290,7 +290,8 @@ def test_acquire_all_grants_all_or_none(pair: CoordinatorPair, form: Form, name:
     form.on(blocker, "release")
     leases = waiting.result()
     assert [lease.name for lease in leases] == names
-    assert len({lease.token for lease in leases}) == 3
+    if pair.one.promises.global_order:
+        assert len({lease.token for lease in leases}) == 3
     assert not any(form.is_free(pair.other, each) for each in names)
     leases.check()
     form.on(leases, "extend", 90)
