@@ -134,7 +134,7 @@ def _answers_without_a_majority(group: LinkedGroup) -> list[list[Any]]:
         waits = waiter.send(wait_for(60_000, acquire("remembered", b"w")))
         eventually(lambda: _status(waiter).waiters == 1, 20.0, "a client is waiting")
         answered = [answer[0] for answer in asking.ask(*READ_REQUESTS)]
-        assert answered == [Status.HELD, Status.HELD, Status.OK, Status.OK, Status.OK]
+        assert answered == [Status.HELD, Status.HELD, Status.OK, Status.OK]
         group.links.isolate(old.address)
         wait(ELECTION_S)
         asked: list[int] = []

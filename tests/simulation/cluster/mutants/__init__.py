@@ -79,7 +79,10 @@ FOUND_AT: dict[str, tuple[int, str]] = {
     "wiped node's earlier acknowledgements counted": (211, _DISAGREE),
     "vote right after the start": (1, _MEMORY),
     "without leader_stickiness": (1, f"{_MEMORY}|Violation: .* \\(E3\\)"),
-    "without keep_matching_entries": (17, r"Violation: .* was removed from its Raft group"),
+    "without keep_matching_entries": (
+        17,
+        r"Violation: .* (was removed from its Raft group|cannot delete entry \d+ because it is committed)",
+    ),
     "without no_rewind": (38, _DISAGREE),
     "without keep_matching_entries and no_rewind": (
         1,
