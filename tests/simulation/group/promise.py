@@ -98,7 +98,8 @@ class Promise:
         world = self._world
         now = world.loop.time()
         voting = self._voting()
-        if world.leader() is not None:
+        # The first leader of an empty group serves for a moment before that group has an id.
+        if (leader := world.leader()) is not None and leader.server.table.cluster_id in world.checks.groups:
             self.led_at = now
         if self._case is Case.RUNNING:
             world.require(now - self.led_at < LEADERLESS_MAX_S, f"there is no leader although {self._case.value}")
