@@ -209,6 +209,7 @@ async def _converge(world: World, controller: Controller) -> None:
             case = Case.NO_DATA
             controller.replicas = max(controller.replicas, world.config.voters)
         if case.is_promised:
+            await world.reaches(world.leader, RETURN_S)
             await world.reaches(lambda: world.leader() or is_overdue(), ROLLOUT_S)
             world.require(world.leader(), f"there is no leader after {RETURN_S:g} s, although {case.value}")
         else:
