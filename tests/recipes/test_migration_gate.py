@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 import tenure
+from tenure.electors.reports.status import read_elections
 from tenure.recipes import (
     AlreadyApplied,
     AsyncMigrationGate,
@@ -20,7 +21,8 @@ from tenure.recipes import (
     MigrationOutcome,
     Skipped,
 )
-from tenure.testing import FakeCoordinator
+from tenure.runtime.steps import without_loop
+from tenure.testing import FakeCoordinator, eventually
 from tests.support.real_time import patient_holder_lookup as patient_holder_lookup
 
 pytestmark = pytest.mark.quick
@@ -153,3 +155,34 @@ def test_migration_that_finishes_during_the_wait_counts_as_applied(run: Run, coo
     with coordinator.acquire("schema-v3") or pytest.fail("not granted"):
         outcome = run(coordinator, "schema-v3", pytest.fail, lambda: next(answers), options=BRIEF)
     assert isinstance(outcome, AlreadyApplied)
+
+
+@pytest.mark.shows("M25")
+@pytest.mark.parametrize("has_marker", [False, True])
+def test_gate_waits_for_the_backend(run: Run, tenure_fake: FakeCoordinator, has_marker: bool) -> None:
+    rows: list[int] = []
+    functions = [lambda: rows.append(1), lambda: bool(rows)][: 1 + has_marker]
+    clock = tenure_fake.clock
+
+    def is_done_later() -> bool:
+        clock.advance(1)
+        return impatient.done()
+
+    with ThreadPoolExecutor(2) as threads:
+        with tenure_fake.outage():
+            began = clock.now()
+            options = tenure.ElectionOptions(wait_time=86_400, lease_time=86_400)
+            patient = threads.submit(run, tenure_fake, "a", *functions, options=options)
+            impatient = threads.submit(run, tenure_fake, "a", *functions, options=tenure.ElectionOptions(wait_time=20))
+            eventually(is_done_later, 30)
+        assert clock.now() - began >= 20
+        assert isinstance(impatient.result(), Failed)
+        assert isinstance(patient.result(30), Migrated)
+
+
+def test_migrations_are_listed_as_applied_or_pending(run: Run, tenure_fake: FakeCoordinator) -> None:
+    run(tenure_fake, "a", lambda: None)
+    run(tenure_fake, "b", lambda: 1 / 0)
+    tenure_fake.clock.advance(11)
+    found = without_loop(read_elections(tenure_fake))
+    assert [(each.kind, each.state) for each in found] == [("migration", "applied"), ("migration", "pending")]

@@ -1,4 +1,4 @@
-"""The health check's rules for latches and supervisors. An election has at most one problem, its likely root cause."""
+"""The health check's rules for elections. An election has at most one problem, its likely root cause."""
 
 from __future__ import annotations
 
@@ -47,15 +47,24 @@ def election_problems(elections: Iterable[ElectionStatus], now: float) -> list[P
         problem("election", each.name, *found)
         for each in elections
         if each.kind != "elector" and each.state != "stopped"
-        if (
-            found := _failing(each, now)
-            or _failed_callback(each, now)
-            or _dead(each, now)
-            or _warning(each)
-            or _flapping(each, now)
-            or _leaderless(each)
-        )
+        if (found := _finding(each, now))
     ]
+
+
+def _finding(election: ElectionStatus, now: float) -> Finding | None:
+    if election.kind == "migration":
+        # A failure counts while a process waits for the migration, so rolling the release back ends the problem.
+        if election.warning_since is not None:
+            return "failing", election.warning_since, election.warning
+        return None if election.state == "applied" else _flapping(election, now)
+    return (
+        _failing(election, now)
+        or _failed_callback(election, now)
+        or _dead(election, now)
+        or _warning(election)
+        or _flapping(election, now)
+        or _leaderless(election)
+    )
 
 
 def _failing(election: ElectionStatus, now: float) -> Finding | None:

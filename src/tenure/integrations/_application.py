@@ -8,24 +8,30 @@ import functools
 import inspect
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from datetime import timezone, tzinfo
-from typing import Any, Literal, NoReturn, Protocol, TypeVar, overload
+from typing import Any, Literal, NoReturn, Protocol, TypeVar, cast, overload
 
 from tenure._connect import awaitable
 from tenure._coordinator import Coordinator
 from tenure.core import arguments
+from tenure.core.api.coordinator import AnyCoordinator, AsyncBaseCoordinator, BaseCoordinator
+from tenure.core.api.lease import AsyncLease
 from tenure.core.arguments import Seconds
 from tenure.core.backend import Backend
 from tenure.core.limits import RENEWED_LEASE_S
+from tenure.electors.callables import check_async, check_returned, check_sync
 from tenure.electors.candidates.values import Strategy
+from tenure.electors.context import current_lease
 from tenure.electors.leadership.campaign import Preference
-from tenure.electors.leadership.leader import leader_work
+from tenure.electors.leadership.leader import check_parameters, leader_work
 from tenure.electors.leadership.loop import Leadership, Role
+from tenure.electors.leadership.service import FunctionExited, ServiceTask, on_thread
 from tenure.electors.options import ElectionOptions
 from tenure.integrations._environment import Settings, connect_as_configured, embeds_node, join_as_configured
+from tenure.integrations._startup import ATTEMPT_WAIT_S, Migration, Startup
 from tenure.jobs.decorators import AsyncJob, IsLoop_co, Job, decorator, definition_of, is_async
 from tenure.jobs.definition import (
     DEFAULT_ZONE,
@@ -37,8 +43,11 @@ from tenure.jobs.definition import (
     takes,
 )
 from tenure.jobs.signatures import typed_for_loops
+from tenure.recipes.migration import record_key
+from tenure.recipes.supervisor import THREADS, AsyncSupervisor, key_set
 from tenure.runtime.errors import UsageError
 from tenure.runtime.forks import PerProcess
+from tenure.runtime.thread_pool import ThreadPool
 
 F = TypeVar("F", bound=Callable[..., object])
 CoroutineF = TypeVar("CoroutineF", bound=Callable[..., Coroutine[Any, Any, object]])
@@ -62,7 +71,7 @@ class JobDecorator(Protocol[IsLoop_co]):
 
 
 class Application(ABC):
-    """The jobs, schedules and leader functions of one application.
+    """The migrations and the background work of one application.
 
     Declaring them has no side effects: it does not read settings, connect or start threads.
 
@@ -79,6 +88,9 @@ class Application(ABC):
         self._jobs: list[Job | AsyncJob] = []
         self._leaders: dict[str, Role] = {}
         self._leading: dict[str, Leadership] = {}
+        self._supervisors: dict[str, Callable[[], AsyncSupervisor]] = {}
+        self._migrations: dict[str, Migration] = {}
+        self._startup: Startup | None = None
         self._excluded: frozenset[str] = frozenset()
         self._is_running = False
         self._in_use = PerProcess(threading.Lock)
@@ -95,6 +107,10 @@ class Application(ABC):
         """Apply framework-specific settings to a job's definition."""
         return
 
+    def _stop(self) -> None:
+        """Stop the background work, in a framework that has no lifespan to do so."""
+        return
+
     def _around(self) -> AbstractContextManager[object]:
         """Return a context manager that wraps each call of a synchronous function."""
         return contextlib.nullcontext()
@@ -108,7 +124,7 @@ class Application(ABC):
         with self._around():
             yield
 
-    # Decorators that declare jobs, schedules and leader functions.
+    # Decorators.
 
     @typed_for_loops(LoopSettings, JobDecorator[Literal[True]])
     @takes(JobSettings)
@@ -206,17 +222,137 @@ class Application(ABC):
         preference = Preference(strategy, rank, weight, metadata, preempt_after)
         return decorate
 
+    def supervisor(
+        self,
+        name: str,
+        *,
+        keys: str | Callable[[], Iterable[str] | Awaitable[Iterable[str]]],
+        spread: bool = False,
+        concurrency: int | None = None,
+        refresh: Seconds = 1.0,
+        pause: Seconds = 1.0,
+        lease_time: Seconds = RENEWED_LEASE_S,
+    ) -> Callable[[F], F]:
+        """Call ``function(key)`` again and again for each key, such as a tenant, with each key served by one process.
+
+        The function and ``keys`` may each be a ``def``, which runs in a thread and should return soon, or an ``async
+        def``. The arguments and errors are those of ``tenure.recipes.Supervisor``, and ``lease_time`` is as for
+        ``leader``. The decorator returns the function unchanged, so tests can call it directly.
+        """
+
+        def decorate(function: F) -> F:
+            threads = concurrency or THREADS
+            work = self._on_loop(function, f"the supervisor function for {name!r}", ("key",), threads=threads)
+            create = functools.partial(
+                AsyncSupervisor,
+                self.coordinator,
+                self._keys_on_loop(name, keys) if callable(keys) else keys,
+                work,
+                name=name,
+                spread=spread,
+                concurrency=threads if concurrency is None and not is_async(function) else concurrency,
+                refresh=refresh,
+                pause=pause,
+                options=self._options(lease_time),
+            )
+            # Check the arguments now. Each start needs a new supervisor.
+            create()
+            self._declare(name)
+            self._supervisors[name] = create
+            return function
+
+        _check_name(name, "supervisor")
+        return decorate
+
+    def migration(self, id: str, *, is_applied: Callable[[], object], lease_time: Seconds = 60.0) -> Callable[[F], F]:
+        """Call ``function()`` in one process, before any process that declares it starts its background work.
+
+        Migrations run in the order of their declaration, while the server is already running. Until all are applied,
+        ``coordinator.rollout_ready()`` is False. A failure is logged, appears in ``coordinator.problems()``, and is
+        retried with a backoff of up to 30 seconds. A shutdown waits for a migration that has begun.
+
+        The function and ``is_applied`` may each be a ``def``, which runs in a thread, or an ``async def``. The
+        decorator returns the function unchanged, so you can call it directly.
+
+        Args:
+            id: the name of the migration and of its lease, such as ``schema-v3``.
+            is_applied: returns whether the migration is complete, from a marker that it writes last. It is required,
+                because a Raft group without lasting disks can forget. If it returns true, the backend is not needed.
+            lease_time: seconds until another process tries if the migrating one is killed. The lease is renewed
+                automatically.
+
+        Raises:
+            UsageError: an argument is invalid, or one of the functions has parameters.
+        """
+
+        def decorate(function: F) -> F:
+            migrate = self._on_loop(function, f"the migration {id!r}")
+            check = self._on_loop(is_applied, f"is_applied= of {id!r}", convert=bool)
+            options = replace(self._options(lease_time), wait_time=ATTEMPT_WAIT_S, auto_extend=True)
+            self._check_new(id)
+            self._migrations[id] = Migration(id, migrate, check, options)
+            return function
+
+        _check_name(id, "migration")
+        record_key(id)
+        return decorate
+
     def _options(self, lease_time: Seconds) -> ElectionOptions:
         return ElectionOptions(lease_time=lease_time, node_id=self._node_id)
 
     def _declare(self, name: str) -> None:
+        self._check_new(name)
+        self._names.append(name)
+
+    def _check_new(self, name: str) -> None:
         if self._is_running:
             raise UsageError(
                 f"{name!r} was declared after tenure started, so it would never run", "import its module earlier"
             )
-        if name in self._names:
-            raise UsageError(f"{name!r} is declared twice", "use a different name for each job, schedule and leader")
-        self._names.append(name)
+        if name in self._names or name in self._migrations:
+            raise UsageError(f"{name!r} is declared twice", "use a different name in each decorator")
+
+    def _on_loop(
+        self,
+        function: Any,
+        what: str,
+        parameters: tuple[str, ...] = (),
+        *,
+        convert: Callable[[Any], object] = lambda value: None,
+        threads: int = 1,
+    ) -> Callable[..., Awaitable[Any]]:
+        """Check a ``def`` or ``async def`` function, and return a coroutine function that calls it.
+
+        ``convert`` evaluates a lazy result, such as a QuerySet, while the database connection is still available.
+        """
+        (check_async if is_async(function) else check_sync)(function)
+        check_parameters(what, function, parameters, f"it is called as function({', '.join(parameters)})")
+        pools = PerProcess(lambda: ThreadPool("tenure-call", threads))
+
+        async def call_async(*args: object) -> object:
+            try:
+                async with self._around_async():
+                    return convert(await function(*args))
+            except SystemExit as error:
+                raise FunctionExited(error) from error
+
+        def call(*args: object) -> object:
+            with self._around():
+                value = function(*args)
+                if refused := check_returned(function, value):
+                    raise refused
+                return convert(value)
+
+        async def call_in_thread(*args: object) -> object:
+            lease = cast("AsyncLease | None", current_lease())
+            return await on_thread(functools.partial(call, *args), lease, pool=pools.get())
+
+        return call_async if is_async(function) else call_in_thread
+
+    def _keys_on_loop(self, name: str, keys: Callable[[], object]) -> Callable[[], Awaitable[Any]]:
+        # Unlike other functions, this one may return a generator.
+        listing = keys if is_async(keys) else lambda: key_set(keys())
+        return self._on_loop(listing, f"keys= of {name!r}", convert=key_set)
 
     def _wrapped(self, function: Any) -> Any:
         if not callable(function) or inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
@@ -260,6 +396,32 @@ class Application(ABC):
 
     # Starting and stopping.
 
+    @contextlib.contextmanager
+    def override(self, coordinator: AnyCoordinator) -> Iterator[None]:
+        """Use another coordinator instead of the settings during a ``with`` block, such as a test's ``tenure_fake``.
+
+        The coordinator is not closed afterwards. Source: ``override_settings`` in Django.
+
+        Raises:
+            UsageError: the argument is not a coordinator, or the background work is already running.
+        """
+        if not isinstance(coordinator, (BaseCoordinator, AsyncBaseCoordinator)):
+            raise UsageError(
+                f"override needs a coordinator, got {type(coordinator).__name__}", "pass one such as tenure.local()"
+            )
+        if self._is_running:
+            raise UsageError("tenure is already running for this application", "enter override() before it starts")
+        with self.coordinator._backends.redirected_to(coordinator._backends):
+            try:
+                yield
+            finally:
+                self._stop()
+                self.coordinator._backends.is_starting = False
+
+    @property
+    def _is_overridden(self) -> bool:
+        return self.coordinator._backends.redirect is not None
+
     @contextlib.asynccontextmanager
     async def _connected(self) -> AsyncIterator[None]:
         """Keep the coordinator connected during the block. It can be reconnected afterwards, which tests rely on."""
@@ -270,7 +432,7 @@ class Application(ABC):
 
         def open_to_serve() -> Coordinator:
             # Only this starts an embedded node. Every other use of the coordinator opens a client.
-            if embeds_node(settings := self._settings()):
+            if not self._is_overridden and embeds_node(settings := self._settings()):
                 # A client that was opened while the application loaded stays open, because it may hold leases.
                 client = self.coordinator._backends.switch_to(join_as_configured(settings)._backend)
                 earlier.extend([] if client is None else [client])
@@ -288,6 +450,12 @@ class Application(ABC):
         finally:
             in_use.release()
 
+    async def _is_migrated(self, timeout_s: float) -> bool:
+        backends = self.coordinator._backends
+        if backends.is_starting and self._startup is not None and await self._startup.all_applied(timeout_s):
+            backends.is_starting = False
+        return not backends.is_starting
+
     def _open(self) -> Coordinator:
         self.coordinator._backends.get()
         return self.coordinator
@@ -300,31 +468,49 @@ class Application(ABC):
 
     @contextlib.asynccontextmanager
     async def _run_background_work(self) -> AsyncIterator[None]:
-        """Run all jobs, schedules and leader functions for the duration of the block.
+        """Apply the migrations and then run the background work, during the block. Entering does not wait for them.
 
         On exit, stop starting new runs, cancel the leader functions, and wait for the runs that are in progress.
         """
         jobs: list[Any] = [job for job in self._jobs if definition_of(job).name not in self._excluded]
-        leading = self._leading = {}
-        self._is_running = True
-        try:
+        services: list[ServiceTask] = []
+
+        def start(service: ServiceTask) -> None:
+            services.append(service)
+            service.start()
+
+        def start_work() -> None:
             for job in jobs:
                 job.start()
             for name, role in self._leaders.items():
                 if name not in self._excluded:
-                    leading[name] = Leadership(self.coordinator.aio, name, role)
-                    leading[name].start()
+                    self._leading[name] = Leadership(self.coordinator.aio, name, role)
+                    start(self._leading[name])
+            for name, create in self._supervisors.items():
+                if name not in self._excluded:
+                    start(create()._supervision())
+            self.coordinator._backends.is_starting = False
+
+        self._leading = {}
+        self.coordinator._backends.is_starting = bool(self._migrations)
+        self._is_running = True
+        try:
+            if self._migrations:
+                self._startup = Startup(self.coordinator.aio, list(self._migrations.values()), start_work)
+                start(self._startup)
+            else:
+                start_work()
             yield
         finally:
             self.coordinator._stop_new_runs()
             for job in jobs:
                 job._stop_new_runs()
-            for leadership in leading.values():
-                leadership.stop()
+            for service in services:
+                service.stop()
             for job in jobs:
                 await (job.close() if inspect.iscoroutinefunction(job.close) else asyncio.to_thread(job.close))
-            for leadership in leading.values():
-                await leadership.ended()
+            for service in services:
+                await service.ended()
             for job in self._jobs:
                 job._renew()
             self._is_running = False

@@ -98,9 +98,13 @@ class ThreadedApplication(Application):
         if (runner := self._runners.peek()) is not None:
             runner.close()
 
+    def _check_settings(self) -> None:
+        if not self._is_overridden:
+            check(self._settings())
+
     def _start_in_each_worker(self) -> None:
         # Validate the settings before the fork, because uWSGI only prints errors that occur after it.
-        check(self._settings())
+        self._check_settings()
         in_each_worker(self._start)
 
     def _start_on_first_request(self, wsgi_application: Callable[..., object]) -> Callable[..., object]:
@@ -125,14 +129,14 @@ class ThreadedApplication(Application):
                 )
             return run_command(self._settings(), words, prog)
         self._excluded = excluded_names(self._names, words[1:], f"{prog} work")
-        if not self._names:
+        if not self._names and not self._migrations:
             raise UsageError(
                 "this application has no job, schedule or leader",
                 "declare one in a module that is imported at startup",
             )
-        check(self._settings())
+        self._check_settings()
         names = [name for name in self._names if name not in self._excluded]
-        sys.stderr.write(f"tenure: working on {', '.join(names)}\n")
+        sys.stderr.write(f"tenure: working on {', '.join([*self._migrations, *names])}\n")
         serve(runner := self._runners.get())
         if runner.has_stuck_call:
             sys.stderr.write("tenure: exiting without waiting for calls that timed out or were cancelled\n")

@@ -35,12 +35,12 @@ READY_TIMEOUT_S: Final = 3.0
 class Tenure(Application):
     """Runs the background work of a FastAPI or Starlette application.
 
-    Declare the work with ``job``, ``scheduled`` and ``leader``. It runs during ``lifespan``, and is coordinated across
+    Declare the work with decorators such as ``job``. It runs during ``lifespan``, and is coordinated across
     all workers and machines. The application starts even if the backend is not reachable yet.
 
     Args:
         target: the connection string, as for ``tenure.connect``. Defaults to ``TENURE_CONNECT``, which is read on first
-            use rather than at import. It can also be a dictionary with the keys of Django's ``TENURE`` setting, such as
+            use rather than at import. It can also be a dictionary of settings, such as
             ``{"LISTEN": "0.0.0.0:7101", "DISCOVER": "shop:7101"}`` for an embedded Raft node, or a synchronous function
             that returns a coordinator. Each worker calls that function in a thread.
         namespace: separates applications that share a store.
@@ -183,10 +183,13 @@ class Tenure(Application):
     async def readyz(self, request: HTTPConnection) -> Response:
         """A readiness endpoint that responds with 200 or 503.
 
-        With an embedded node, it reports ``Coordinator.rollout_ready``. Otherwise it reports ``Coordinator.ready``, so
-        do not use it as the readiness probe of an application that can serve requests without the backend.
+        It fails until the migrations are applied. With an embedded node, it then reports ``Coordinator.rollout_ready``.
+        Otherwise it reports ``Coordinator.ready``, so an application that can serve requests without the backend should
+        base its probe on ``rollout_ready`` instead.
         """
         self._check_running()
+        if not await self._is_migrated(READY_TIMEOUT_S):
+            return JSONResponse({"ready": False, "reason": "the migrations are not applied yet"}, 503)
         if rollout_probe(self.coordinator._backend) is not None:
             if self.coordinator.rollout_ready():
                 return JSONResponse({"ready": True})

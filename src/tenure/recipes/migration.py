@@ -11,19 +11,24 @@ from typing import Any, ClassVar, Final, TypeAlias
 from tenure.core import arguments
 from tenure.core.api.coordinator import AnyCoordinator
 from tenure.core.limits import NAME_MAX_BYTES
+from tenure.core.pause import TimedPause
 from tenure.core.values import Record
 from tenure.electors import results
 from tenure.electors.callables import check_async, check_returned, check_sync
 from tenure.electors.context import assert_leader
 from tenure.electors.options import ElectionOptions, require_one_leader
+from tenure.electors.reports.presence import ElectorUses
 from tenure.electors.results import Skipped
 from tenure.electors.runs.blocking import LeaderElector
+from tenure.electors.runs.run import OUTAGE
 from tenure.electors.runs.tasks import AsyncLeaderElector
 from tenure.runtime.errors import CoordinationError, LeaseLostError, UsageError
 from tenure.runtime.steps import without_loop
 
 _PREFIX: Final = "once/"
 RECORD_TIMEOUT_S = 5.0
+# The shortest interval between two requests to a backend that is unavailable.
+RETRY_S: Final = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,6 +93,7 @@ class _Gate(ABC):
         self._open(coordinator, options)
         require_one_leader(self._elector.options, "a migration")
         self._elector.options = replace(self._elector.options, free_early=False)
+        self._elector._uses = ElectorUses(1, kind="migration")
         self._name = name
         self._allow_ephemeral = arguments.flag(allow_ephemeral, "allow_ephemeral")
 
@@ -99,6 +105,20 @@ class _Gate(ABC):
 
     @abstractmethod
     async def _lead(self, name: str, action: Callable[[], Any]) -> results.RunResult[MigrationOutcome]: ...
+
+    async def _await_backend(self, key: str) -> None:
+        """Wait up to ``wait_time`` until the record can be read. ``acquire`` waits for the backend by itself."""
+        loop = self._coordinator._backend.loop
+        until = loop.clock() + self._elector.options.wait_time
+        while True:
+            sent = loop.clock()
+            try:
+                await self._call(self._coordinator.records.get, key)
+                return
+            except OUTAGE:
+                if loop.clock() >= until:
+                    raise
+            await self._call(self._coordinator._run, TimedPause(loop, sent + RETRY_S))
 
     async def _record(self, key: str, lease: Any) -> None:
         """Record that the migration is done, retrying timeouts so that the next process does not repeat it."""
@@ -145,6 +165,8 @@ class _Gate(ABC):
             return Migrated(id, lease.token, clock() - began)
 
         try:
+            if is_applied is None:
+                await self._await_backend(key)
             if again:
                 old_version = await version()
             if await applied():
@@ -183,9 +205,9 @@ class MigrationGate(_Gate):
 
     Args:
         coordinator: from ``tenure.join``, ``tenure.connect`` or ``tenure.local``.
-        options: by default, wait up to 600 s for other processes, and use a 60 s lease that is renewed while the
-            migration runs. ``free_early`` is always False, so after a killed or interrupted migration the next process
-            waits for the lease to expire.
+        options: ``wait_time`` limits the wait for the backend, and then the wait for other processes. By default it is
+            600 s, and a 60 s lease is renewed while the migration runs. ``free_early`` is always False, so after a
+            killed or interrupted migration the next process waits for the lease to expire.
         name: a lease name shared by all migrations of this gate, so that only one runs at a time. By default each
             migration uses its own id.
         allow_ephemeral: allow Raft nodes without a data directory, or a store that may lose writes. A migration may

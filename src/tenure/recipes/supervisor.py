@@ -203,7 +203,7 @@ class _Supervision(ServiceTask):
         self._slow = self._delay(None, "The function that lists the keys does not return.")
         try:
             if isinstance(self._keys, str):
-                self._wanted = _key_set(json.loads(record.value) if record else ())
+                self._wanted = key_set(json.loads(record.value) if record else ())
             else:
                 self._wanted = await self._keys()
             self._failing = None
@@ -313,7 +313,7 @@ class _Supervision(ServiceTask):
         log.exception("supervisor.work_failed name=%s/%s again_in_s=%g", self.name, key, again_in_s)
 
 
-def _key_set(found: Any) -> Set[str]:
+def key_set(found: Any) -> Set[str]:
     if isinstance(found, (str, bytes)):
         raise UsageError(f"the keys must be a list, got the string {found!r}", "return or store a list of keys")
     return frozenset(found)
@@ -409,7 +409,7 @@ class Supervisor(_SupervisorBase[Callable[[], Iterable[str]], Callable[[str], ob
             if refused := check_returned(self._work, await on_thread(partial(self._work, key), lease, pool=pool)):
                 raise refused
 
-        listing = keys if isinstance(keys, str) else partial(on_thread, lambda: _key_set(keys()))
+        listing = keys if isinstance(keys, str) else partial(on_thread, lambda: key_set(keys()))
         self._start(_Supervision(self._settings, listing, call))
 
     def __enter__(self) -> Supervisor:
@@ -464,4 +464,4 @@ class AsyncSupervisor(
 
 async def _awaited_keys(keys: Callable[[], object]) -> Set[str]:
     found = keys()
-    return _key_set(await found if inspect.isawaitable(found) else found)
+    return key_set(await found if inspect.isawaitable(found) else found)

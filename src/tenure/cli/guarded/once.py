@@ -174,6 +174,9 @@ class _CommandGate(AsyncMigrationGate):
         if status:
             raise ChildProcessError(f"exit status {status}")
 
+    async def _await_backend(self, key: str) -> None:
+        """Do not wait, because the command has an exit status for an outage."""
+
     async def _record(self, key: str, lease: AsyncLease) -> None:
         """Record the success immediately, but hold the lease until the command's remaining children have stopped."""
         try:

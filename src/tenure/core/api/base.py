@@ -37,12 +37,18 @@ class Backends:
             thread has started.
         open_backend: opens a backend for a process that has none. If None, the coordinator cannot be used after a fork.
         node_id: the node id that ``open_backend`` uses.
+
+    Attributes:
+        is_starting: whether the application that owns the coordinator still waits for its migrations.
+        redirect: the other coordinator's backends during ``redirected_to``.
     """
 
     def __init__(self, first: Backend | None, open_backend: Callable[[], Backend] | None, node_id: str | None) -> None:
         self._open_backend = open_backend
         self._node_id = node_id
         self._closed = False
+        self.is_starting = False
+        self.redirect: Backends | None = None
         self.clock = boot_clock if first is None else first.loop.clock
         self._first_rollout_ready = rollout_probe(first)
         # A bound method would create a reference cycle, which would keep an unreferenced coordinator open until the
@@ -59,6 +65,8 @@ class Backends:
 
     @property
     def node_id(self) -> str:
+        if self.redirect is not None:
+            return self.redirect.node_id
         backend = self._per_process.peek()
         return (self._node_id or default_node_id()) if backend is None else backend.node_id.decode("utf-8", "replace")
 
@@ -73,7 +81,7 @@ class Backends:
         except Exception:
             # This process has no backend, but it may have been forked from one with a node.
             ask = self._first_rollout_ready
-        return ask is None or ask()
+        return not self.is_starting and (ask is None or ask())
 
     def check_open(self, about: str) -> None:
         """Raise UsageError if the coordinator is closed or cannot be used in this process."""
@@ -113,15 +121,16 @@ class Backends:
     def redirected_to(self, other: Backends) -> Iterator[None]:
         """Temporarily route all calls except ``close`` to another coordinator's backend.
 
-        The test helper ``JobDriver`` uses this to run an application's jobs on its own coordinator.
+        ``JobDriver`` and an application's ``override`` use this in tests.
         """
-        own = self.get, self.clock
+        own = self.get, self.clock, self.redirect
+        self.redirect = other
         self.get = other.get
         self.clock = other.clock
         try:
             yield
         finally:
-            self.get, self.clock = own
+            self.get, self.clock, self.redirect = own
 
 
 class ApiBase:

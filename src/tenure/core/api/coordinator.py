@@ -221,6 +221,8 @@ class BaseCoordinator(BlockingApi):
         It becomes True when this replica has taken its place in the Raft group, or has found that there is no group to
         protect. It then stays True, so an outage of the group takes no web traffic away. Without an embedded node, it
         is always True. It sends no request, and never raises.
+
+        The coordinator of a web framework's integration also waits for the application's migrations, on any backend.
         """
         return self._backends.rollout_ready()
 

@@ -120,19 +120,22 @@ def leader_work(name: str, function: Any, wrapped: Any, is_async: bool) -> Leade
     if is_async:
         check_async(function)
         hint = "an async leader function takes no arguments, because it is stopped by cancellation"
-        _check_parameters(name, function, (), hint)
+        check_parameters(f"the leader function for {name!r}", function, (), hint)
         return partial(_call_async, wrapped)
     check_sync(function)
     hint = "define it as 'def work(stop)', and loop with 'while not stop.wait(1)'"
-    _check_parameters(name, function, (threading.Event(),), hint)
+    check_parameters(f"the leader function for {name!r}", function, (threading.Event(),), hint)
     return partial(_call_blocking, wrapped)
 
 
-def _check_parameters(name: str, function: Callable[..., object], args: tuple[object, ...], hint: str) -> None:
+def check_parameters(what: str, function: Callable[..., object], args: tuple[object, ...], hint: str) -> None:
     try:
         inspect.signature(function, follow_wrapped=False).bind(*args)
+    except ValueError:
+        # Some built-in functions have no signature.
+        return
     except TypeError:
-        raise UsageError(f"the leader function for {name!r} has the wrong parameters", hint) from None
+        raise UsageError(f"{what} has the wrong parameters", hint) from None
 
 
 async def _call_async(function: Callable[[], Awaitable[object]], lease: AsyncLease) -> None:

@@ -110,6 +110,9 @@ class _Seat:
         # A function that ran steadily before it failed has ended the series of failures before it.
         self.update(failures=reports.with_failure(entry.failures, entry.worked, entry.node_id, message, now))
 
+    def apply(self, now: float) -> None:
+        self.update(worked=now)
+
     def block(self, now: float, message: str) -> None:
         self.update(obstacle=message)
 
@@ -141,7 +144,7 @@ class _Seat:
         return self.entry
 
     def _worked(self, term: Term) -> None:
-        if term.token not in self._failed_terms:
+        if term.token not in self._failed_terms and self.entry.kind != "migration":
             self.update(worked=max(self.entry.worked, term.began))
 
 
@@ -440,7 +443,8 @@ UNPUBLISHED: Final = RunObserver()
 class ElectorUses(RunObserver):
     """Publishes the names that an elector has led."""
 
-    def __init__(self, max_leaders: int, strategy: object = None) -> None:
+    def __init__(self, max_leaders: int, strategy: object = None, kind: Kind = "elector") -> None:
+        self._kind = kind
         self._max_leaders = max_leaders
         self._strategy = _strategy_name(strategy)
 
@@ -450,7 +454,7 @@ class ElectorUses(RunObserver):
         before = presence.uses.get(lease.name)
         entry = ElectionEntry(
             lease.name,
-            "elector",
+            self._kind,
             lease.node_id,
             presence.loop.clock(),
             max_leaders=self._max_leaders,
@@ -540,7 +544,8 @@ class Participation(RunObserver):
         if not self._orderly and error is not None:
             self.raised(error)
         end = "failed" if not self._orderly else "lost" if outcome is Outcome.LOST else "planned"
-        self.warn("")
+        if self._described.kind == "latch":
+            self.warn("")
         self._change(_Seat.end_term, lease.token, end)
         presence.post(presence.unwatch, lease.name, lease.token)
 
@@ -570,6 +575,10 @@ class Participation(RunObserver):
                         self._last_token = lease.token
                         return max(0.0, each.aside_s - age_s)
         return None
+
+    def applied(self) -> None:
+        """Report that a migration is applied, no matter by whom."""
+        self._change(_Seat.apply)
 
     def gave_way(self, handover: Handover) -> None:
         self._change(_Seat.give_way, handover)

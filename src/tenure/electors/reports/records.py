@@ -53,7 +53,9 @@ ENTRIES_PER_TURN: Final = 50
 _HEADING_MAX_BYTES: Final = 256
 _BODY_MAX_BYTES: Final = 1 << 24
 
-Kind = Literal["latch", "supervisor", "elector"]
+Kind = Literal["latch", "supervisor", "elector", "migration"]
+# These kinds have a leader only while a run lasts.
+SINGLE_RUNS: Final = ("elector", "migration")
 TermEnd = Literal["", "planned", "lost", "failed"]
 
 
@@ -103,7 +105,8 @@ class ElectionEntry(NamedTuple):
         joined: since when there have been participants.
         closed: when a participant last closed in an orderly way.
         died: when a participant last ended in any other way, at the latest.
-        worked: when the last period of leadership began in which the function did not fail.
+        worked: when the last period of leadership began in which the function did not fail. For a migration, when
+            it was last found to be applied.
         obstacle: the error that keeps a participant from asking for the lease.
         forgotten: an operator has discarded everything up to this time.
         warning, warned: a problem that only this participant can see, and since when.
@@ -329,8 +332,8 @@ def worth_keeping(entries: Iterable[ElectionEntry]) -> list[ElectionEntry]:
     ended = [each for each in newest if not each.active]
     return [
         *sorted((each for each in newest if each.active), key=lambda each: each.failures is None),
-        *_varied([each for each in ended if each.kind != "elector"], ENDED_LATCHES_KEPT),
-        *_varied([each for each in ended if each.kind == "elector"], ELECTOR_NAMES_KEPT),
+        *_varied([each for each in ended if each.kind not in SINGLE_RUNS], ENDED_LATCHES_KEPT),
+        *_varied([each for each in ended if each.kind in SINGLE_RUNS], ELECTOR_NAMES_KEPT),
     ]
 
 

@@ -28,7 +28,7 @@ from tenure.runtime.steps import without_loop
 LEASE_LISTINGS_MAX: Final = 8
 STEP_DOWNS_KEPT: Final = 64
 
-ElectionState = Literal["led", "leaderless", "idle", "stopped", "dead"]
+ElectionState = Literal["led", "leaderless", "idle", "stopped", "dead", "applied", "pending"]
 
 
 class ElectionRefused(CoordinationError):
@@ -61,7 +61,8 @@ class ElectionStatus:
     Attributes:
         state: ``"led"``; ``"leaderless"`` for a latch with participants but no leader; ``"idle"`` for an elector
             between its runs or a supervisor without keys; ``"stopped"`` if the last participants closed in an orderly
-            way; and ``"dead"`` if they crashed or failed.
+            way; and ``"dead"`` if they crashed or failed. A migration that is not running is ``"applied"`` or
+            ``"pending"``.
         leaders: ordered by slot. For a supervisor, there is one for each of ``keys``.
         standbys: the node ids of the other participants. A crashed one remains for up to 30 seconds.
         strategy: the name of the strategy, or an empty string.
@@ -70,7 +71,8 @@ class ElectionStatus:
         leaderless_since: in the state ``"leaderless"``, since when a leader could have been elected.
         obstacle: an error that keeps a participant from asking for the lease.
         changes: when leadership recently ended unplanned, oldest first. For a group, this covers its worst slot.
-        warning, warning_since: why a supervisor does not serve some keys, or why a leader does not give way.
+        warning, warning_since: why a supervisor does not serve some keys, why a leader does not give way, or why a
+            migration keeps a process from starting its work.
     """
 
     name: str
@@ -164,7 +166,7 @@ def _status(election: _Election, leases: Sequence[LeaseInfo], now: float) -> Ele
     entry, running = election
     state = _state(entry, bool(leases))
     standbys = election.participants() - Counter(lease.node_id for lease in leases)
-    if leases and entry.kind == "elector":
+    if leases and entry.kind in reports.SINGLE_RUNS:
         standbys |= Counter(leases[0].waiting)
     since = _leaderless_since(election) if state == "leaderless" else None
     warner = min((each for each, _ in running if each.warning), key=lambda each: each.warned, default=None)
@@ -194,6 +196,9 @@ def _status(election: _Election, leases: Sequence[LeaseInfo], now: float) -> Ele
 def _state(entry: ElectionEntry, is_held: bool) -> ElectionState:
     if is_held:
         return "led"
+    if entry.kind == "migration":
+        has_failed_since = entry.failures is not None and entry.failures.times[-1] > entry.worked
+        return "applied" if entry.worked and not has_failed_since else "pending"
     if entry.kind == "elector":
         return "idle"
     if entry.active:
@@ -273,7 +278,7 @@ async def request_step_down(
         raise ElectionRefused(f"{name!r} is a supervisor, not a latch", "to move its keys, close it in that process")
     leader = _selected(name, group.leaders, slot, node_id)
     participants = election.participants() if election else Counter()
-    if election is None or leader.node_id not in participants:
+    if election is None or election.entry.kind == "migration" or leader.node_id not in participants:
         raise ElectionRefused(
             f"{leader.node_id} holds {name!r}, but not with a running latch, so it cannot step down",
             "wait for its lease to end, or revoke it",

@@ -14,7 +14,7 @@ from tenure.core.api.lease import Lease
 from tenure.core.values import LeaderGroupState, LeaderState
 from tenure.electors.observers import Listeners
 from tenure.electors.options import ElectionOptions, acquire_arguments
-from tenure.electors.reports.presence import ElectorUses
+from tenure.electors.reports.presence import ElectorUses, RunObserver
 from tenure.electors.runs.run import ElectorRun
 from tenure.observe.listeners import ElectionListener, checked
 from tenure.runtime.env import boot_clock
@@ -74,7 +74,7 @@ class ElectorBase:
         self._options = options
         self._prepared: functools.partial[Lease | None] | None = None
         self._arguments = acquire_arguments(options)
-        self._uses = ElectorUses(options.max_leaders)
+        self._uses: RunObserver = ElectorUses(options.max_leaders)
 
     def for_tenant(self: Self, tenant_id: str) -> Self:
         """Return a copy of this elector that prefixes every lease name with ``tenant:<tenant_id>:``.

@@ -4,9 +4,9 @@ Add ``"tenure.integrations.django"`` to ``INSTALLED_APPS``. This imports each ap
 anything. Configure the connection with ``settings.TENURE``, such as ``{"CONNECT": "database"}``, or with the
 ``TENURE_CONNECT`` environment variable.
 
-Declare background work with ``job``, ``scheduled`` and ``leader``. It runs in ``manage.py tenure work``, and in web
-workers that use ``with_jobs``. To work with leases, records and electors directly, use ``coordinator``, which connects
-on first use.
+Declare background work with ``job``, ``scheduled``, ``leader``, ``supervisor`` and ``migration``. It runs in
+``manage.py tenure work``, and in web workers that use ``with_jobs``. To work with leases, records and electors
+directly, use ``coordinator``, which connects on first use.
 """
 
 from __future__ import annotations
@@ -42,7 +42,17 @@ with extra("django"):
     from tenure.integrations.django._isolation import rollback_open_transactions, rollback_open_transactions_async
     from tenure.integrations.django._settings import in_tests, project_settings
 
-__all__ = ["LeaderCommand", "coordinator", "job", "leader", "scheduled", "with_jobs"]
+__all__ = [
+    "LeaderCommand",
+    "coordinator",
+    "job",
+    "leader",
+    "migration",
+    "override",
+    "scheduled",
+    "supervisor",
+    "with_jobs",
+]
 
 EXIT_NOT_LEADER: Final = 75
 EXIT_UNAVAILABLE: Final = 69
@@ -146,6 +156,9 @@ coordinator: Final = _project.coordinator
 job: Final = _project.job
 scheduled: Final = _project.scheduled
 leader: Final = _project.leader
+supervisor: Final = _project.supervisor
+migration: Final = _project.migration
+override: Final = _project.override
 
 
 class LeaderCommand(BaseCommand):

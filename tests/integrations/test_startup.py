@@ -1,0 +1,205 @@
+"""An application applies its migrations, and only then starts its work. Starlette stands for every framework."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import warnings
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+
+import tenure
+from tenure.electors.reports.status import read_elections
+from tenure.integrations import _startup
+from tenure.runtime.steps import without_loop
+from tenure.testing import FakeCoordinator, eventually
+
+pytest.importorskip("fastapi")
+pytest.importorskip("flask")
+pytest.importorskip("httpx")
+import fastapi
+import flask
+
+with warnings.catch_warnings():
+    # Starlette prefers another HTTP client.
+    warnings.simplefilter("ignore")
+    from starlette.testclient import TestClient
+
+from tenure.integrations.flask import Tenure as FlaskTenure
+from tenure.integrations.starlette import Tenure
+
+pytestmark = [pytest.mark.quick, pytest.mark.shows("M25")]
+
+WITHIN_S = 30.0
+# Tests advance the clock while they poll, and this lease outlasts that.
+DAY_S = 86_400
+Form = Callable[[Callable[..., object]], Any]
+
+
+@pytest.fixture(params=["def", "async def"])
+def form(request: pytest.FixtureRequest) -> Form:
+    def as_coroutine_function(function: Callable[..., object]) -> Any:
+        async def call(*args: object) -> object:
+            return await asyncio.to_thread(function, *args)
+
+        return call
+
+    return as_coroutine_function if request.param == "async def" else lambda function: function
+
+
+@pytest.fixture
+def background(tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch) -> Iterator[Tenure]:
+    monkeypatch.setattr(_startup, "PAUSE_S", 0.01)
+    monkeypatch.setattr(_startup, "PAUSE_MAX_S", 0.02)
+    background = Tenure({"LISTEN": "never read"})
+    with background.override(tenure_fake):
+        yield background
+
+
+def serving(background: Tenure) -> TestClient:
+    app = fastapi.FastAPI(lifespan=background.lifespan)
+    app.add_route("/healthz", background.healthz)
+    app.add_route("/readyz", background.readyz)
+    return TestClient(app)
+
+
+def as_time_passes(fake: FakeCoordinator, condition: Callable[[], object]) -> None:
+    def step() -> object:
+        fake.clock.advance(1)
+        return condition()
+
+    eventually(step, WITHIN_S)
+
+
+def states(fake: FakeCoordinator) -> dict[str, str]:
+    return {each.name: each.state for each in without_loop(read_elections(fake))}
+
+
+def test_work_starts_after_all_migrations(background: Tenure, tenure_fake: FakeCoordinator, form: Form) -> None:
+    events: list[str] = []
+    may_end = threading.Event()
+
+    def slow() -> None:
+        events.append(tenure.assert_leader().name)
+        may_end.wait(WITHIN_S)
+        events.append("ended")
+
+    job = background.job("job")(lambda run: events.append("job"))
+    background.scheduled("schedule", every=5)(lambda due: events.append("schedule"))
+    background.leader("leader")(lambda stop: events.append("leader"))
+    supervisor = background.supervisor("tenants", keys=form(lambda: (key for key in ["acme"])), spread=True)
+    supervisor(form(lambda key: events.append(tenure.assert_leader().name)))
+    background.migration("v2", is_applied=form(lambda: "ended" in events))(form(slow))
+    background.migration("v10", is_applied=lambda: "v10" in events)(form(lambda: events.append("v10")))
+    with serving(background) as client:
+        job.submit("a")
+        eventually(lambda: events, WITHIN_S)
+        tenure_fake.clock.advance(150)
+        assert [client.get(path).status_code for path in ("/healthz", "/readyz")] == [200, 503]
+        assert not background.coordinator.rollout_ready()
+        assert states(tenure_fake) == {"v2": "led"}
+        assert [lease.name for lease in tenure_fake.leases()] == ["v2"]
+        may_end.set()
+        eventually(background.coordinator.rollout_ready, WITHIN_S)
+        assert client.get("/readyz").status_code == 200
+        as_time_passes(tenure_fake, lambda: set(events[3:]) == {"job", "schedule", "leader", "tenants/acme"})
+        as_time_passes(tenure_fake, lambda: states(tenure_fake).get("v10") == "applied")
+    assert events[:3] == ["v2", "ended", "v10"]
+
+
+@pytest.mark.parametrize("error", [OSError, SystemExit, asyncio.CancelledError, tenure.UsageError])
+@pytest.mark.parametrize("broken", ["migrate", "is_applied"])
+def test_failure_is_reported_and_retried(
+    background: Tenure, tenure_fake: FakeCoordinator, broken: str, error: type[BaseException]
+) -> None:
+    repaired = threading.Event()
+    rows: list[int] = []
+
+    async def is_applied() -> object:
+        if broken == "is_applied" and not repaired.is_set():
+            raise error("broken")
+        return rows
+
+    @background.migration("v2", is_applied=is_applied, lease_time=10)
+    async def migrate() -> None:
+        if broken == "migrate" and not repaired.is_set():
+            raise error("broken")
+        rows.append(1)
+
+    with serving(background) as client:
+        as_time_passes(tenure_fake, lambda: "which failed with" in str(tenure_fake.problems()))
+        assert client.get("/readyz").status_code == 503
+        assert not rows
+        repaired.set()
+        as_time_passes(tenure_fake, lambda: background.coordinator.rollout_ready() and not tenure_fake.problems())
+    assert rows == [1]
+
+
+def test_applied_migration_needs_no_backend(
+    background: Tenure, tenure_fake: FakeCoordinator, caplog: pytest.LogCaptureFixture
+) -> None:
+    by_hand = threading.Event()
+    background.migration("v2", is_applied=by_hand.is_set)(lambda: None)
+    with tenure_fake.outage():
+        with serving(background):
+            as_time_passes(tenure_fake, lambda: "apply the migration by hand" in caplog.text)
+            assert not background.coordinator.rollout_ready()
+            by_hand.set()
+            as_time_passes(tenure_fake, background.coordinator.rollout_ready)
+        with serving(background):
+            eventually(background.coordinator.rollout_ready, WITHIN_S)
+
+
+def test_waiting_process_is_ready_as_soon_as_its_sibling(background: Tenure, tenure_fake: FakeCoordinator) -> None:
+    applied = threading.Event()
+    background.migration("v2", is_applied=applied.is_set)(lambda: None)
+    tenure_fake.acquire("v2")
+    with serving(background) as client:
+        eventually(lambda: tenure_fake.group_state("v2").waiters, WITHIN_S)
+        applied.set()
+        eventually(lambda: client.get("/readyz").status_code == 200, WITHIN_S)
+        applied.clear()
+        assert client.get("/readyz").status_code == 200
+
+
+def test_long_wait_is_a_problem_until_the_process_stops(
+    background: Tenure, tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_startup, "OVERDUE_S", 0)
+    background.migration("v2", is_applied=lambda: False)(lambda: None)
+    tenure_fake.acquire("v2", lease_time=DAY_S)
+    with serving(background):
+        as_time_passes(tenure_fake, lambda: "is not applied after" in str(tenure_fake.problems()))
+    as_time_passes(tenure_fake, lambda: not tenure_fake.problems())
+
+
+def test_shutdown_finishes_the_migration_and_starts_nothing(background: Tenure, form: Form) -> None:
+    events: list[str] = []
+
+    def migrate() -> None:
+        events.append("began")
+        eventually(lambda: background._startup and background._startup.closing, WITHIN_S)
+        events.append("ended")
+
+    background.migration("v2", is_applied=lambda: "ended" in events)(form(migrate))
+    background.migration("v3", is_applied=lambda: False)(lambda: events.append("v3"))
+    with serving(background):
+        eventually(lambda: events, WITHIN_S)
+    assert events == ["began", "ended"]
+    assert not list(background.coordinator.leases())
+
+
+def test_flask_functions_have_an_application_context(tenure_local: tenure.Coordinator, form: Form) -> None:
+    app = flask.Flask("shop")
+    background = FlaskTenure(app)
+    current = flask.current_app
+    migration = background.migration("v2", is_applied=form(lambda: "KEYS" in current.config))
+    migration(form(lambda: current.config.update(KEYS=["acme"])))
+    supervisor = background.supervisor("tenants", keys=form(lambda: current.config["KEYS"]))
+    supervisor(form(lambda key: current.config.update(SERVED=key)))
+    with background.override(tenure_local):
+        background.start()
+        eventually(lambda: app.config.get("SERVED") == "acme", WITHIN_S)
+    eventually(lambda: not list(tenure_local.leases()), WITHIN_S)
