@@ -11,12 +11,11 @@ from itertools import cycle, islice
 from pathlib import Path
 
 from bench.report import ROOT, argument_parser, print_line
-from bench.year.application import WORKERS
 from bench.year.datacenter import Halted, datacenter, private_network
 from bench.year.deployment import VOTERS
 from bench.year.events import EVENTS
 from bench.year.random_year import RANDOM_EVENTS, draw_events
-from bench.year.shop import Shop
+from bench.year.shop import WORKERS, Shop
 from bench.year.trial import Trial
 
 MACHINES = 100
@@ -26,8 +25,8 @@ RANDOM_LIST = "\n".join(f"  {name:19}{event.__doc__}" for name, event in RANDOM_
 DESCRIPTION = f"""\
 A year of operations, compressed: one managed Raft group lives through {MACHINES} machines without an operator.
 
-Each replica is gunicorn with {WORKERS} workers, in its own namespaces, behind dnsmasq, with TLS and secrets. It runs a
-latch, a leader group, a supervisor and a job. These events are repeated until enough machines have been used:
+Each replica is the service in deploy/embedded under gunicorn with {WORKERS} workers, in its own namespaces, behind
+dnsmasq, with TLS and secrets. These events are repeated until enough machines have been used:
 
 {EVENT_LIST}
 
@@ -40,12 +39,12 @@ needs {VOTERS} running voters. At the end, the group must heal, and a rollout an
 {RANDOM_LIST}
 
 No operator command is possible, because the group has no admin secret. The exit status is 0 if the group needed none,
-no two leaders overlapped, all tokens rose, no accepted run was lost, and no replica lost its readiness. Otherwise the
-status is 1.
+no two leaders overlapped, all tokens rose, the migration ran once, no accepted run was lost, and no replica lost its
+readiness. Otherwise the status is 1.
 """
 EPILOG = """\
-Requires root on Linux, the tools of `.ci/install-tools DIRECTORY faults`, and the packages gunicorn, matplotlib, pytest
-and trustme. It only uses a network that it creates itself.
+Requires root on Linux, the tools of `.ci/install-tools DIRECTORY faults`, and the packages of the dependency groups
+`test` and `integrations`. The plot needs matplotlib. It only uses a network that it creates itself.
 
     python -m bench.year                              the whole year
     python -m bench.year reboot scale --keep logs     two events, and keep each machine's log

@@ -19,7 +19,7 @@ GAP_AIM_S = 1.0
 SHARE_OF_CONSUL_AIM = 1 / 3
 HEALING_AIM_S = 5.0
 DESCRIPTION = f"""\
-Runs three replicas of the application of bench.year, and then three Consul servers, through the same two events.
+Runs three replicas of the service in deploy/embedded, and then three Consul servers, through the same two events.
 
   rollout  Each replica is replaced, with the new one first. A client outside asks for one lock after another.
   kill     The Raft leader's machine loses power, and a new one is started at once. Redundancy has returned when the

@@ -10,9 +10,9 @@ from contextlib import suppress
 from datetime import timedelta
 
 import tenure
-from bench.year.application import LEASE_S
 from bench.year.datacenter import Halted, children
 from bench.year.deployment import VOTERS
+from bench.year.shop import LEASE_S
 from bench.year.trial import Trial
 from tenure.cluster.replica.replica import FORM_AFTER_S
 

@@ -15,7 +15,7 @@ from bench.year.shop import Shop
 REPLICAS = 12
 REPLACE_AFTER_S = 30
 DESCRIPTION = f"""\
-Starts {REPLICAS} replicas of the application of bench.year together, with empty disks. DNS lists each as it starts.
+Starts {REPLICAS} replicas of the service in deploy/embedded together, with empty disks. DNS lists each as it starts.
 
 The exit status is 0 if, in every round, all replicas become ready and report the same cluster id, and that group has
 {VOTERS} voters and grants a lock. Otherwise the status is 1.

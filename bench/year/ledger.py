@@ -33,6 +33,8 @@ class Ledger:
     Attributes:
         starts: how many workers each machine has started.
         closing_s: the longest time that a worker of each machine took to close everything that uses tenure.
+        migrations: the workers that have begun the migration.
+        refreshes: how often the schedule has run.
         terms: the terms for each lease name and slot.
         keys: the idempotency keys with which each step of each order was called.
     """
@@ -41,6 +43,8 @@ class Ledger:
         self.file = file
         self.starts: Counter[str] = Counter()
         self.closing_s: defaultdict[str, float] = defaultdict(float)
+        self.migrations: list[str] = []
+        self.refreshes = 0
         self.terms: defaultdict[tuple[str, int], dict[tuple[str, int], Term]] = defaultdict(dict)
         self.keys: dict[str, dict[int, list[str]]] = {"charged": {}, "shipped": {}}
         self._position = 0
@@ -58,6 +62,10 @@ class Ledger:
                 case [worker, "closed", seconds]:
                     machine = worker.partition(":")[0]
                     self.closing_s[machine] = max(self.closing_s[machine], float(seconds))
+                case [worker, "migrated", _]:
+                    self.migrations.append(worker)
+                case [_, "refreshed"]:
+                    self.refreshes += 1
                 case [worker, "held", name, slot, token, at]:
                     new = Term(worker, int(token), float(at), float(at))
                     self.terms[name, int(slot)].setdefault((worker, new.token), new).last = new.last
@@ -85,6 +93,7 @@ class Ledger:
                 *(f"{post}: {old} and {new}" for post, old, new in changes if new.token <= old.token),
                 *(f"the client got {old}, and then {new}" for old, new in pairwise(granted_tokens) if new <= old),
             ],
+            "repeated migrations": self.migrations[1:],
             "lost runs": [
                 f"order {order}" for order in accepted if not all(order in done for done in self.keys.values())
             ],

@@ -8,8 +8,8 @@ from typing import Any
 
 from matplotlib.figure import Figure
 
-from bench.year.application import POSTS
 from bench.year.deployment import VOTERS
+from bench.year.shop import POSTS
 from bench.year.trial import Trial
 
 GRAY, BLUE, NAVY, ORANGE = "#b8bec6", "#58a6ff", "#0a3069", "#d1670f"

@@ -1,8 +1,9 @@
-"""The application as a service: its settings, its certificate, and a client outside the replicas."""
+"""The service in ``deploy/embedded``: its settings, its certificate, and a client outside the replicas."""
 
 from __future__ import annotations
 
 import os
+import runpy
 import secrets
 import sys
 from contextlib import suppress
@@ -11,14 +12,27 @@ from functools import partial
 from pathlib import Path
 
 import tenure
-from bench.year import application
-from bench.year.application import HTTP_PORT, LEASE_S, RAFT_PORT, WORKERS
+from bench.report import ROOT
 from bench.year.datacenter import NAME, Machine
 from bench.year.deployment import REQUEST_TIMEOUT_S, Deployment, View, request
 from bench.year.ledger import Ledger
 from tenure.cluster import Tls
 from tests.support.certificates import Authority
 
+EXAMPLE = ROOT / "deploy/embedded"
+GUNICORN_CONFIG = EXAMPLE / "gunicorn.conf.py"
+WORKERS: int = runpy.run_path(str(GUNICORN_CONFIG))["workers"]
+HTTP_PORT = 8000
+RAFT_PORT = 7101
+LEASE_S = 3
+WORK_INTERVAL_S = 0.05
+# Everything that must always have a holder, as the name of the lease and the slot.
+POSTS = (
+    ("consumer", 0),
+    ("mailers", 0),
+    ("mailers", 1),
+    *((f"tenants/{tenant}", 0) for tenant in ("acme", "globex", "initech")),
+)
 DISCOVER = f"{NAME}:{RAFT_PORT}"
 ZONES = 3
 CERTIFICATE_LIFETIME = timedelta(days=90)
@@ -43,10 +57,14 @@ class Shop:
         self._authority = Authority(directory)
         self._tls = Tls(str(directory / "tls.crt"), str(directory / "tls.key"), str(self._authority.ca))
         self.issue_certificate()
-        self._secrets = {role: secrets.token_hex(32) for role in ("peer", "client")}
+        self._database = directory / "shop.db"
+        self._secret_file = directory / "shop.secret"
+        client_secret = secrets.token_hex(32)
+        self._secret_file.touch(0o600)
+        self._secret_file.write_text(f"peer: {secrets.token_hex(32)}\nclient: {client_secret}\n")
         self.client = tenure.connect(
             discover=DISCOVER,
-            secret={"client": self._secrets["client"]},
+            secret={"client": client_secret},
             tls=self._authority.issue("client", ends_in=CERTIFICATE_LIFETIME),
             timeout=REQUEST_TIMEOUT_S,
             wait=False,
@@ -61,29 +79,33 @@ class Shop:
     def boot(self, machine: Machine) -> None:
         self._starts_before_boot[machine] = self.ledger.read().starts[machine.name]
         settings = {
-            "USES_TENURE": self.uses_tenure,
-            "DISCOVER": DISCOVER,
-            "PEER_SECRET": self._secrets["peer"],
-            "CLIENT_SECRET": self._secrets["client"],
-            "CERT": self._tls.cert,
-            "KEY": self._tls.key,
-            "CA": self._tls.ca,
-            "DATA": machine.mount_point / "tenure",
-            "REPLACE_AFTER": self.replace_after_s,
-            "ZONE": zone_of(machine),
-            "LEDGER": self.ledger.file,
+            "PORT": HTTP_PORT,
+            "TENURE_LISTEN": f"0.0.0.0:{RAFT_PORT}",
+            "TENURE_DISCOVER": DISCOVER,
+            "TENURE_SECRET_FILE": self._secret_file,
+            "TENURE_TLS_CERT": self._tls.cert,
+            "TENURE_TLS_KEY": self._tls.key,
+            "TENURE_TLS_CA": self._tls.ca,
+            "TENURE_DATA_DIR": machine.mount_point / "tenure",
+            "TENURE_REPLACE_AFTER": self.replace_after_s,
+            "TENURE_ZONE": zone_of(machine),
+            "SHOP_DATABASE": self._database,
+            "SHOP_PASSWORD": secrets.token_hex(16),
+            "SHOP_LEASE_TIME": LEASE_S,
+            "SHOP_PAUSE": WORK_INTERVAL_S,
+            "YEAR_LEDGER": self.ledger.file,
         }
+        release = f"bench.year.observer:{'service' if self.uses_tenure else 'release_without_tenure'}()"
         machine.boot(
-            [sys.executable, "-m", "gunicorn", "--config", f"python:{application.__name__}"],
-            # gunicorn keeps its control socket in the home directory.
-            {"HOME": str(machine.mount_point), **{f"SHOP_{name}": str(value) for name, value in settings.items()}},
+            [sys.executable, "-m", "gunicorn", f"--config={GUNICORN_CONFIG}", f"--chdir={EXAMPLE}", release],
+            {name: str(value) for name, value in settings.items()},
         )
 
     def is_ready(self, machine: Machine) -> bool:
-        return request(machine, HTTP_PORT, "GET", "/ready") is not None
+        return request(machine, HTTP_PORT, "GET", "/readyz") is not None
 
     def denies_readiness(self, machine: Machine) -> bool:
-        return request(machine, HTTP_PORT, "GET", "/ready", status=503) is not None
+        return request(machine, HTTP_PORT, "GET", "/readyz", status=503) is not None
 
     def has_booted(self, machine: Machine) -> bool:
         return self.ledger.read().starts[machine.name] >= self._starts_before_boot[machine] + WORKERS
@@ -108,6 +130,10 @@ class Shop:
     def order(self, machine: Machine, number: int) -> bool:
         """Place an order, and return whether it was confirmed."""
         return request(machine, HTTP_PORT, "POST", f"/orders/{number}") is not None
+
+    def restock(self, machine: Machine, item: int) -> bool:
+        """Send a request that takes a lock, and return whether it succeeded."""
+        return request(machine, HTTP_PORT, "POST", f"/restock/{item}") is not None
 
     def view(self) -> View | None:
         try:

@@ -12,10 +12,9 @@ from itertools import count, pairwise
 
 import tenure
 from bench.report import print_line
-from bench.year.application import POSTS
 from bench.year.datacenter import PATIENCE_S, Datacenter, Halted, Machine
 from bench.year.deployment import VOTERS, Deployment, repeating
-from bench.year.shop import Shop, zone_of
+from bench.year.shop import POSTS, Shop, zone_of
 
 ORDER_INTERVAL_S = 0.2
 PROBE_INTERVAL_S = 0.25
@@ -161,15 +160,19 @@ class Trial(Deployment):
         since, earlier, ledger = time.monotonic(), len(self.accepted), self.shop.ledger
         self.center.wait(
             lambda: all(ledger.read().held_since(post, since) for post in POSTS),
-            "the latch, the leader group and the supervisor have all their leaders",
+            "the consumer, the mailers and the tenants have all their leaders",
         )
         self.center.wait(
             lambda: any(order in ledger.read().keys["shipped"] for order in self.accepted[earlier:]),
             "a new order is shipped",
         )
+        self.center.wait(lambda: self.shop.restock(self.serving[0], 1), "a request gets its lock")
 
     def await_last_runs(self) -> None:
-        jobs, left = self.shop.client.jobs, list[object]()
+        jobs = self.shop.client.jobs
+        left: list[object] = []
+        refreshes = self.shop.ledger.read().refreshes
+        self.center.wait(lambda: self.shop.ledger.read().refreshes > refreshes, "the schedule runs again")
 
         def finished() -> bool:
             with suppress(tenure.Unavailable):

@@ -1,44 +1,78 @@
-"""A web application whose replicas form a Raft group. See docs/embedded.md."""
+"""A web service whose replicas share their background work. docs/guide.md explains how to run it."""
 
 import logging
 import os
-import threading
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from pathlib import Path
+
+import shop
+from fastapi import FastAPI
+from fastapi.responses import JSONResponse
 
 import tenure
+from tenure.integrations.starlette import Tenure
+from tenure.strategic import RankedStrategy
 
-logging.basicConfig(level=logging.INFO)
+RANK = int(os.environ.get("SHOP_RANK", "10"))
+LEASE_TIME = float(os.environ.get("SHOP_LEASE_TIME", "10"))
+PAUSE = float(os.environ.get("SHOP_PAUSE", "5"))
 
-coordinator = tenure.join(
-    os.environ.get("TENURE_LISTEN", "0.0.0.0:7101"),
-    discover=os.environ["TENURE_DISCOVER"],
-    advertise=os.environ.get("TENURE_ADVERTISE"),
-    cluster_id=os.environ.get("TENURE_CLUSTER_ID"),
-    data_dir=os.environ["TENURE_DATA_DIR"],
-    secret=Path(os.environ["TENURE_SECRET_FILE"]).read_text().strip(),
-    # If all three voters close together, three spares must catch up in this time.
-    drain_timeout=60,
-)
+logging.basicConfig(level=logging.INFO, format="%(asctime)s [%(process)d] %(levelname)s %(message)s")
+
+background = Tenure()  # Reads the TENURE_* variables when the server starts.
+app = FastAPI(lifespan=background.lifespan)
+app.add_route("/healthz", background.healthz)
+app.add_route("/readyz", background.readyz)
+app.mount("/tenure", background.page(admin_password=os.environ["SHOP_PASSWORD"]))
 
 
-@tenure.scheduled(coordinator, "refresh-prices", every=1)
+@background.migration("schema-v1", is_applied=lambda: shop.schema_version() >= 1)
+def create_tables():
+    shop.migrate_to(1)
+
+
+@background.leader("consumer", strategy=RankedStrategy(), rank=RANK, preempt_after=30, lease_time=LEASE_TIME)
+def consume(stop):
+    while not stop.is_set():
+        shop.consume_batch()
+        stop.wait(PAUSE)
+
+
+@background.leader("mailers", max_leaders=2, lease_time=LEASE_TIME)
+def send_mail(stop):
+    while not stop.wait(PAUSE):
+        shop.send_mail()
+
+
+@background.supervisor("tenants", keys=shop.list_tenants, spread=True, pause=PAUSE, lease_time=LEASE_TIME)
+def aggregate(tenant):
+    shop.aggregate(tenant)
+
+
+@background.scheduled("prices", every=10, lease_time=LEASE_TIME)
 def refresh_prices(due):
-    print("refreshed under token", tenure.assert_leader().token, flush=True)
+    shop.refresh_prices()
 
 
-class Handler(BaseHTTPRequestHandler):
-    def do_GET(self):
-        # /ready paces a rollout. Once it has succeeded, it keeps succeeding, even if the Raft group is down.
-        self.send_response(503 if self.path == "/ready" and not coordinator.rollout_ready() else 200)
-        self.end_headers()
-
-    def log_request(self, *args):
-        """Keep the probes out of the log."""
+@background.job("orders", lease_time=LEASE_TIME)
+def fulfill(run, order):
+    run.step("charge", lambda key: shop.charge(order, key), key_ttl=3600)
+    run.step("ship", lambda key: shop.ship(order, key), key_ttl=3600)
 
 
-server = ThreadingHTTPServer(("", int(os.environ.get("PORT", "8000"))), Handler)
-threading.Thread(target=server.serve_forever, daemon=True).start()
+@app.post("/orders/{order}")
+def place_order(order: int):
+    fulfill.submit(f"order-{order}", order)
+    return {"accepted": order}
 
-# On SIGTERM, this finishes the current run and closes the coordinator, which hands this replica's vote to a spare.
-tenure.serve(coordinator, refresh_prices)
+
+@app.post("/restock/{item}")
+def restock(item: int):
+    with tenure.Lock(background.coordinator, f"stock/{item}", wait_time=2):
+        shop.restock(item)
+    return {"restocked": item}
+
+
+@app.exception_handler(tenure.NotLeaderError)  # The lock is taken.
+@app.exception_handler(tenure.Unavailable)  # The Raft group has no leader.
+@app.exception_handler(tenure.Indeterminate)  # Its answer was lost.
+def try_again(request, error):
+    return JSONResponse({"detail": "try again"}, 503, {"Retry-After": "1"})

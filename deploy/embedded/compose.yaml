@@ -1,5 +1,5 @@
-# Replicas of the example application on one machine. They tolerate losing a container, but not the machine.
-# See docs/embedded.md.
+# Replicas of the example service on one machine. They tolerate losing a container, but not the machine.
+# See docs/guide.md.
 name: example
 
 services:
@@ -7,21 +7,27 @@ services:
     image: shop:1.0
     scale: 3
     restart: unless-stopped
-    # This covers the slowest run plus the drain_timeout in app.py.
+    # This covers the graceful_timeout in gunicorn.conf.py.
     stop_grace_period: 90s
     environment:
       # The service's name resolves to the addresses of all replicas.
       TENURE_DISCOVER: shop:7101
       TENURE_SECRET_FILE: /run/secrets/shop
+      SHOP_PASSWORD: ${SHOP_PASSWORD:?set it to a password for the dashboard}
     secrets: [shop]
-    # An anonymous volume belongs to one replica, whereas all replicas would share a named one.
-    # "up", "stop" and "restart" keep it. After "down", the replicas start with new, empty volumes.
-    volumes: [/var/lib/tenure]
+    volumes:
+      # An anonymous volume belongs to one replica, whereas all replicas share a named one.
+      # "up", "stop" and "restart" keep it. After "down", the replicas start with new, empty volumes.
+      - /var/lib/tenure
+      - database:/var/lib/shop
     ports: ["127.0.0.1::8000"]
     healthcheck:
-      test: [CMD, python, -c, "import urllib.request as web; web.urlopen('http://127.0.0.1:8000/ready')"]
+      test: [CMD, python, -c, "import urllib.request as web; web.urlopen('http://127.0.0.1:8000/readyz')"]
       interval: 5s
       start_period: 30s
+
+volumes:
+  database:
 
 secrets:
   shop:

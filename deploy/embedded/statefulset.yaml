@@ -18,7 +18,7 @@ spec:
       labels: {app: shop}
     spec:
       automountServiceAccountToken: false
-      # This covers the slowest run plus the drain_timeout in app.py.
+      # This covers the graceful_timeout in gunicorn.conf.py.
       terminationGracePeriodSeconds: 90
       securityContext:
         runAsNonRoot: true
@@ -41,6 +41,11 @@ spec:
           env:
             - {name: TENURE_DISCOVER, value: "shop:7101"}
             - {name: TENURE_SECRET_FILE, value: /etc/shop/shop.secret}
+            - name: SHOP_PASSWORD
+              valueFrom:
+                secretKeyRef: {name: shop-dashboard, key: password}
+            # Each pod has its own copy of the stand-in database. Yours would be shared.
+            - {name: SHOP_DATABASE, value: /var/lib/tenure/shop.db}
             - name: POD_NAME
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
@@ -51,11 +56,11 @@ spec:
             - {name: tenure, containerPort: 7101}
           # Readiness paces a rollout. Liveness must not depend on the Raft group.
           readinessProbe:
-            httpGet: {path: /ready, port: http}
+            httpGet: {path: /readyz, port: http}
             periodSeconds: 2
             timeoutSeconds: 5
           livenessProbe:
-            httpGet: {path: /live, port: http}
+            httpGet: {path: /healthz, port: http}
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6

@@ -13,6 +13,7 @@ from bench.year.datacenter import missing_requirement
 from bench.year.ledger import Ledger, append
 
 GOOD = (
+    "a:1 migrated 1",
     "a:1 held latch 0 5 1.0",
     "a:1 held latch 0 5 2.0",
     "b:1 held latch 0 6 3.0",
@@ -33,6 +34,7 @@ GOOD = (
         ("a:1 held latch 0 5 3.5", [1], [1, 2], ["overlaps"]),
         ("c:1 held latch 0 6 4.0", [1], [1, 2], ["tokens that did not rise"]),
         ("a:1 started", [1], [2, 2], ["tokens that did not rise"]),
+        ("b:1 migrated 1", [1], [1, 2], ["repeated migrations"]),
         ("a:1 charged 2 key-3", [1, 2], [1, 2], ["lost runs"]),
         ("a:1 charged 1 key-3", [1], [1, 2], ["steps repeated with another key"]),
     ],

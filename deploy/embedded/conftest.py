@@ -1,0 +1,4 @@
+import os
+
+# app.py reads this when it is imported.
+os.environ["SHOP_PASSWORD"] = "test"
