@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from base64 import b64decode
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -106,8 +107,9 @@ def test_embedded_manifests_publish_unready_pods_and_replace_one_at_a_time(reade
         slices = get(reader, f"endpointslices --selector kubernetes.io/service-name={service}")["items"]
         return sum(endpoint["conditions"]["ready"] for each in slices for endpoint in each["endpoints"] or ())
 
-    reader.run(typed("docs/embedded.md", "kubectl create secret"))
-    reader.run(typed("docs/embedded.md", "statefulset.yaml"))
+    reader.run("cp deploy/embedded/*.yaml .\n" + typed("docs/guide.md", "docker build"))
+    install = typed("docs/guide.md", "kubectl apply")
+    reader.run(install.replace("deployment.yaml", "statefulset.yaml"))
     assert names(3) == ["shop-0", "shop-1", "shop-2"]
     assert len(get(reader, "persistentvolumeclaims")["items"]) == 3
     pod = get(reader, "pod shop-0")["spec"]
@@ -117,9 +119,12 @@ def test_embedded_manifests_publish_unready_pods_and_replace_one_at_a_time(reade
     assert get(reader, f"service {pod['subdomain']}")["spec"]["clusterIP"] == "None"
     (secret,) = (volume["secret"]["secretName"] for volume in pod["volumes"] if "secret" in volume)
     assert list(get(reader, f"secret {secret}")["data"]) == [Path(variables["TENURE_SECRET_FILE"]).name]
+    (password,) = (each for each in pod["containers"][0]["env"] if each["name"] == "SHOP_PASSWORD")
+    source = password["valueFrom"]["secretKeyRef"]
+    assert list(get(reader, f"secret {source['name']}")["data"]) == [source["key"]]
     reader.run("kubectl delete statefulset shop --cascade=foreground")
 
-    reader.run(typed("docs/embedded.md", "deployment.yaml"))
+    reader.run(install.splitlines()[-1])
     old = names(3)
     # There is no scheduler, and a Service lists only pods that are bound to a node.
     create(kind="Node", metadata={"name": "machine"})
@@ -133,7 +138,12 @@ def test_embedded_manifests_publish_unready_pods_and_replace_one_at_a_time(reade
     reader.run("kubectl wait poddisruptionbudget/shop --for 'jsonpath={.status.disruptionsAllowed}=1'")
     eventually(lambda: published("shop-web") == 3, 30, "ready pods get web requests")
 
-    reader.run("kubectl set image deployment/shop shop=shop:1.1")
+    reader.run(typed("docs/guide.md", "kubectl set image"))
     (new,) = set(names(4)) - set(old)
     reader.run("kubectl wait deployment/shop --for 'jsonpath={.status.updatedReplicas}=1'")
     assert set(names(4)) == {*old, new}
+
+    reader.run(typed("docs/guide.md", "kubectl scale"))
+    reader.run(typed("docs/guide.md", "cat shop.secret; }"))
+    reader.run(typed("docs/guide.md", "kubectl rollout restart"))
+    assert len(b64decode(get(reader, "secret shop")["data"]["shop.secret"]).split()) == 2

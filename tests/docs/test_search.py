@@ -35,9 +35,9 @@ PAGES = {
     "distributed lock": "locks",
     "leader election": "electors",
     "embedded": "embedded",
-    "autoscaling": "embedded",
+    "autoscaling": "guide",
     "discovery": "embedded",
-    "rollout": "embedded",
+    "rollout": "guide",
     "upgrade": "managed-postgresql",
 }
 FIRST_RESULT = "return document.querySelector('ul.search li a')?.href"
