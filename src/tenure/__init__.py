@@ -13,9 +13,13 @@ inside this process. The rest of the API is the same for all three.
 
 from __future__ import annotations
 
+import sys
 from typing import TYPE_CHECKING
 
 from tenure.runtime import lazy
+
+if sys.platform == "win32":
+    raise ImportError("tenure needs Linux, macOS or WSL. On Windows, run your application in WSL or in a container.")
 
 __all__ = [
     "ActionFailed",

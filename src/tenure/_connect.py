@@ -8,12 +8,13 @@ import contextlib
 import functools
 import os
 import re
-from collections.abc import Callable, Coroutine, Generator, Iterable
+from collections.abc import Callable, Coroutine, Generator, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, ParamSpec, cast
 
 from tenure._coordinator import AsyncCoordinator, Coordinator
 from tenure.core import arguments
 from tenure.core.backend import TIMEOUT_S
+from tenure.runtime import logs
 from tenure.runtime.errors import UsageError
 from tenure.runtime.threads import DaemonThread
 from tenure.stores import lookup
@@ -22,6 +23,8 @@ if TYPE_CHECKING:
     from tenure.cluster.net.discovery import Discover
     from tenure.cluster.net.secrets import Secret
     from tenure.cluster.net.tls import Tls
+
+log = logs.Logger(__name__)
 
 P = ParamSpec("P")
 
@@ -41,6 +44,24 @@ def is_raft_target(target: object) -> bool:
             "pass a URL such as postgresql://user:password@host/database",
         )
     return True
+
+
+def two_backends(target: str, group: str) -> UsageError:
+    """Return the error for two settings that conflict. It omits their values, which may contain a password."""
+    return UsageError(
+        f"{target} and {group} are both set, and each selects a backend",
+        f"remove {target} to use the Raft group, or else remove {group}",
+    )
+
+
+def check_one_backend(environ: Mapping[str, str]) -> None:
+    """Raise UsageError if a client's variables name two backends."""
+    if target := environ.get("TENURE_CONNECT", "").strip():
+        # A standalone node may share its environment with the commands that connect to it.
+        of_node = () if is_raft_target(target) else ("TENURE_LISTEN", "TENURE_PEERS")
+        for variable in ("TENURE_DISCOVER", *of_node):
+            if environ.get(variable, "").strip():
+                raise two_backends("TENURE_CONNECT", variable)
 
 
 def connect(
@@ -68,7 +89,7 @@ def connect(
             which case ``secret`` and ``tls`` default to ``TENURE_SECRET_FILE`` and ``TENURE_TLS_CERT``, ``_KEY`` and
             ``_CA``.
         discover: instead of ``target``, where to find the replicas of a managed Raft group, as for ``join``. If neither
-            is given and ``TENURE_CONNECT`` is not set, it defaults to ``TENURE_DISCOVER``.
+            is given, it defaults to ``TENURE_DISCOVER``, which must not be set beside ``TENURE_CONNECT``.
         namespace: separates applications that share a store. Defaults to the one in the URL, or ``"default"``.
         node_id: the label that identifies this lease holder in listings and logs. Defaults to ``hostname:pid``.
             It must differ between replicas, or a strategy takes them for one candidate.
@@ -99,6 +120,7 @@ def connect(
         raise UsageError("a target and discover= cannot be used together", "pass only one of them")
     from_environment = target is None and discover is None
     if from_environment:
+        check_one_backend(os.environ)
         target = os.environ.get("TENURE_CONNECT", "").strip()
         discover = None if target else os.environ.get("TENURE_DISCOVER", "").strip()
         if not target and not discover:
@@ -117,6 +139,7 @@ def connect(
     if not is_raft_target(target):
         from tenure.cluster.local import open_local
 
+        log.warning("backend.local hint='local' coordinates only this process, so every process is its own leader")
         # Every local coordinator is already isolated from all others, so the namespace is ignored.
         return Coordinator(open_local(node_id))
     if namespace is not None:

@@ -138,6 +138,10 @@ class Parser(argparse.ArgumentParser):
         given = [other for other in alternatives if other in typed]
         if len(given) > 1:
             raise UsageError(f"{given[0].flag} and {given[1].flag} cannot be used together", "pass only one of them")
+        if not given and option.flag == CONNECT.flag:
+            from tenure._connect import check_one_backend
+
+            check_one_backend(environ)
         return next(iter(given or (other for other in alternatives if environ.get(other.variable, "").strip())), option)
 
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -61,3 +63,9 @@ def test_connect_refuses_an_invalid_node_id_at_once(tmp_path: Path) -> None:
 def test_node_id_is_a_setting() -> None:
     with connect_as_configured({"CONNECT": "local", "NODE_ID": "web-1"}) as coordinator:
         assert coordinator.node_id == "web-1"
+
+
+def test_import_on_windows_names_the_supported_systems() -> None:
+    program = "import sys; sys.platform = 'win32'; import tenure"
+    ended = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
+    assert "ImportError: tenure needs Linux, macOS or WSL" in ended.stderr

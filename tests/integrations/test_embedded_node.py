@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 import tenure
+from tenure._options import CLIENT, Parser
 from tenure.integrations._environment import check, connect_as_configured, embeds_node
 from tests.integrations.support import Servers
 from tests.integrations.test_django import project
@@ -128,14 +129,48 @@ def test_invalid_node_settings_are_found_without_starting_a_node(settings: dict[
         check(settings)
 
 
-def test_precedence_of_the_ways_to_connect(tenure_group: NodeGroup, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_discover_without_listen_is_a_client(tenure_group: NodeGroup) -> None:
     tenure_group.start()
-    monkeypatch.setenv("TENURE_CONNECT", "local")
-    assert embeds_node({"LISTEN": "127.0.0.1:7101"})
-    assert not embeds_node({"LISTEN": "127.0.0.1:7101", "CONNECT": "local"})
     for discover in (tenure_group.endpoints, lambda: tenure_group.endpoints):
         assert not embeds_node({"DISCOVER": discover})
         with connect_as_configured({"DISCOVER": discover}) as coordinator:
             assert len(coordinator.members.list()) == 3
-    monkeypatch.setenv("TENURE_LISTEN", "127.0.0.1:7101")
-    assert not embeds_node({})
+
+
+@pytest.mark.quick
+@pytest.mark.shows("M26")
+@pytest.mark.parametrize("target", ["local", "sqlite:///tenure.db", "127.0.0.1:1"])
+@pytest.mark.parametrize("key", ["LISTEN", "DISCOVER", "PEERS"])
+def test_settings_that_name_two_backends_are_refused(target: str, key: str) -> None:
+    for variables in ([], ["CONNECT"], [key], ["CONNECT", key]):
+        settings = {"CONNECT": target, key: "127.0.0.1:2"}
+        with pytest.MonkeyPatch.context() as patch:
+            for name in variables:
+                patch.setenv(f"TENURE_{name}", settings.pop(name))
+            for use in (check, embeds_node, connect_as_configured):
+                with pytest.raises(tenure.UsageError, match=f"CONNECT and .*{key} are both set"):
+                    use(settings)
+
+
+@pytest.mark.quick
+@pytest.mark.shows("M26")
+@pytest.mark.parametrize("variable", ["TENURE_LISTEN", "TENURE_DISCOVER", "TENURE_PEERS"])
+def test_clients_and_commands_refuse_two_backends(variable: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TENURE_CONNECT", "local")
+    monkeypatch.setenv(variable, "127.0.0.1:2")
+    parser = Parser()
+    parser.add_options(CLIENT)
+    with pytest.raises(tenure.UsageError, match="are both set"):
+        tenure.connect()
+    with pytest.raises(tenure.UsageError, match="are both set"):
+        parser.finish(parser.parse_args([]))
+    assert parser.finish(parser.parse_args(["--connect", "127.0.0.1:1"])).connect == ("127.0.0.1:1",)
+
+
+@pytest.mark.quick
+@pytest.mark.shows("M26")
+def test_local_warns_once(caplog: pytest.LogCaptureFixture) -> None:
+    check({"CONNECT": "local"})
+    with connect_as_configured({"CONNECT": "local"}) as coordinator:
+        assert coordinator.ready()
+    assert caplog.text.count("coordinates only this process") == 1

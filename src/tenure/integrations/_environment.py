@@ -11,6 +11,7 @@ from datetime import timedelta
 from typing import Any, Final, TypeAlias
 
 import tenure
+from tenure._connect import two_backends
 from tenure._coordinator import Coordinator
 from tenure._options import (
     CLIENT,
@@ -36,7 +37,7 @@ KEYS: Final = (
     "NAMESPACE",
     *dict.fromkeys(option.dest.upper() for option in (*CLIENT, *_EMBEDDED) if not option.dest.startswith("log_")),
 )
-# Without CONNECT, these keys say where the Raft group is.
+# Instead of CONNECT, these keys say where the Raft group is.
 _GROUP_KEYS: Final = ("LISTEN", "DISCOVER", "PEERS")
 
 
@@ -56,11 +57,15 @@ def checked(settings: object) -> dict[str, Any]:
 def target_of(settings: Settings) -> Any:
     """Return the connection string or the function that creates the coordinator, or "" if neither is in use.
 
-    ``CONNECT`` takes precedence over the keys for a Raft group, but the setting takes precedence over the environment.
+    Raises UsageError if a key for a Raft group is set too, whether in the settings or in the environment.
     """
-    if target := lookup.unwrap(settings.get("CONNECT")):
-        return target
-    return "" if any(map(settings.get, _GROUP_KEYS)) else os.environ.get(CONNECT.variable, "").strip()
+    given = lookup.unwrap(settings.get("CONNECT"))
+    target = given or os.environ.get(CONNECT.variable, "").strip()
+    for key in _GROUP_KEYS if target else ():
+        # A function that creates the coordinator may read the variables itself.
+        if settings.get(key) or (_is_set(settings, key) and not callable(target)):
+            raise two_backends("CONNECT" if given else CONNECT.variable, key if settings.get(key) else f"TENURE_{key}")
+    return target
 
 
 def _is_set(settings: Settings, key: str) -> bool:
@@ -104,7 +109,7 @@ def _client_variables(settings: Settings) -> dict[str, str]:
 
 
 def _discover(settings: Settings, options: argparse.Namespace) -> Any:
-    return function if callable(function := settings.get("DISCOVER")) and not target_of(settings) else options.discover
+    return function if callable(function := settings.get("DISCOVER")) else options.discover
 
 
 def _join_arguments(settings: Settings) -> dict[str, Any]:
@@ -177,7 +182,7 @@ def check(settings: Settings) -> None:
 def excluded_names(declared: Sequence[str], words: Sequence[str], prog: str) -> frozenset[str]:
     """Return the names that ``work --only/--exclude`` filters out. Raises UsageError for an unknown name."""
     parser = Parser(
-        prog=prog, description="Run this application's jobs, schedules and leader functions until SIGTERM or Ctrl-C."
+        prog=prog, description="Run this application's migrations and background work until SIGTERM or Ctrl-C."
     )
     for flag, text in (("--only", "run only these"), ("--exclude", "run all but these")):
         parser.add_argument(flag, nargs="+", action="extend", metavar="NAME", help=text)

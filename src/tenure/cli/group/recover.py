@@ -44,8 +44,8 @@ on every survivor first, then recover the one with the highest (term, index). Th
 kept with the suffix '.before-recover'. With --peers you also need --save, which writes a backup.
 Run 'snapshot restore' with it for each of the other nodes, and then start all nodes.
 
-If none of these three options is on the command line, the first of TENURE_CONNECT, TENURE_DISCOVER
-and TENURE_LISTEN that is set decides.
+If none of these three options is on the command line, TENURE_CONNECT or TENURE_DISCOVER takes
+precedence over TENURE_LISTEN.
 """
 EXAMPLE = """
 examples for running survivors:
