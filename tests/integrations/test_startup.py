@@ -12,7 +12,7 @@ import pytest
 
 import tenure
 from tenure.electors.reports.status import read_elections
-from tenure.integrations import _startup
+from tenure.integrations import _startup, _threaded
 from tenure.runtime.steps import without_loop
 from tenure.testing import FakeCoordinator, eventually
 
@@ -203,3 +203,12 @@ def test_flask_functions_have_an_application_context(tenure_local: tenure.Coordi
         background.start()
         eventually(lambda: app.config.get("SERVED") == "acme", WITHIN_S)
     eventually(lambda: not list(tenure_local.leases()), WITHIN_S)
+
+
+def test_replaced_wsgi_worker_is_ready_at_once(tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_threaded, "FIRST_CHECK_S", WITHIN_S)
+    background = FlaskTenure(flask.Flask("shop"))
+    background.migration("v2", is_applied=lambda: True)(lambda: None)
+    with background.override(tenure_fake):
+        background.start()
+        assert background.coordinator.rollout_ready()

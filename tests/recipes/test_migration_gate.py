@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -164,9 +164,9 @@ def test_gate_waits_for_the_backend(run: Run, tenure_fake: FakeCoordinator, has_
     functions = [lambda: rows.append(1), lambda: bool(rows)][: 1 + has_marker]
     clock = tenure_fake.clock
 
-    def is_done_later() -> bool:
+    def is_done_later(call: Future[MigrationOutcome]) -> bool:
         clock.advance(1)
-        return impatient.done()
+        return call.done()
 
     with ThreadPoolExecutor(2) as threads:
         with tenure_fake.outage():
@@ -174,10 +174,11 @@ def test_gate_waits_for_the_backend(run: Run, tenure_fake: FakeCoordinator, has_
             options = tenure.ElectionOptions(wait_time=86_400, lease_time=86_400)
             patient = threads.submit(run, tenure_fake, "a", *functions, options=options)
             impatient = threads.submit(run, tenure_fake, "a", *functions, options=tenure.ElectionOptions(wait_time=20))
-            eventually(is_done_later, 30)
+            eventually(lambda: is_done_later(impatient), 30)
         assert clock.now() - began >= 20
         assert isinstance(impatient.result(), Failed)
-        assert isinstance(patient.result(30), Migrated)
+        eventually(lambda: is_done_later(patient), 30)
+        assert isinstance(patient.result(), Migrated)
 
 
 def test_migrations_are_listed_as_applied_or_pending(run: Run, tenure_fake: FakeCoordinator) -> None:

@@ -23,6 +23,8 @@ from tenure.runtime.threads import DaemonThread, call_user_code
 
 # How long to wait for the event loop to exit after shutdown. Abandoned calls can keep it running forever.
 LOOP_EXIT_TIMEOUT_S: Final = 3.0
+# How long the start waits for ``is_applied``, so that a replaced worker is ready from its first request.
+FIRST_CHECK_S: Final = 1.0
 
 
 class _Runner:
@@ -58,6 +60,7 @@ class _Runner:
         asyncio.get_running_loop().set_default_executor(DaemonExecutor("tenure to_thread"))
         try:
             async with self._application._connected(), self._application._run_background_work():
+                await self._application._is_migrated(FIRST_CHECK_S)
                 began.set_result(None)
                 await asyncio.wrap_future(self._stop)
         except BaseException as error:
