@@ -129,16 +129,21 @@ def table(measured: Measured) -> list[str]:
     return columns(("", "op/s", "p50 us", "p99 us", "rate / echo", "p50 / echo", "generator's cpu"), rows)
 
 
-def replay(benchmark: BenchmarkFixture, measured: Measured, kind: str, shape: tuple[int, int]) -> None:
-    """Replay the measured rounds of one kind and shape to pytest-benchmark."""
-    rounds = iter(measured.rounds(kind, shape))
+def replay_rates(benchmark: BenchmarkFixture, rates: list[float]) -> None:
+    """Report each round's operations per second to a benchmark whose timer is ``measured_seconds``."""
+    rounds = iter(rates)
 
     def one_operation() -> None:
         global _measured_s  # noqa: PLW0603 - the timer in the benchmark marker must be a module-level function
-        _measured_s += 1 / next(rounds).ops_per_s
+        _measured_s += 1 / next(rounds)
 
     fixture: Any = benchmark
-    fixture.pedantic(one_operation, rounds=len(measured.rounds(kind, shape)))
+    fixture.pedantic(one_operation, rounds=len(rates))
+
+
+def replay(benchmark: BenchmarkFixture, measured: Measured, kind: str, shape: tuple[int, int]) -> None:
+    """Replay the measured rounds of one kind and shape to pytest-benchmark."""
+    replay_rates(benchmark, list(map(rate, measured.rounds(kind, shape))))
     benchmark.extra_info.update(
         ops_per_s=measured.figure(kind, shape, rate),
         p50_us=measured.figure(kind, shape, typical_us),

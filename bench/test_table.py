@@ -1,4 +1,4 @@
-"""The speed of the lease table alone on one core, compared with the Python reference model.
+"""The speed of the lease table alone on one core, compared with a plain Python dictionary that does the same work.
 
 Each round applies OPERATIONS operations, either one per batch or all in one batch, to a table that holds STANDING other
 leases.
@@ -13,16 +13,16 @@ from typing import Any, Protocol
 import pytest
 from pytest_benchmark.fixture import BenchmarkFixture
 
+from bench.dict_table import DictTable
 from bench.report import columns
 from tenure.cluster._table import LeaseTable
 from tests.ext.table.encoding import HEADER, decode_all, pack
-from tests.ext.table.model import Model
 
 OPERATIONS = 1024
 STANDING = 1024
 MANY = 1_000_000
 LEASE_MS = 60_000
-ROUNDS = {"table": 100, "model": 3}
+ROUNDS = 100
 SETUP_BATCH = 10_000
 
 
@@ -30,7 +30,7 @@ class Table(Protocol):
     def apply(self, batch: bytes) -> tuple[bytes, bytes]: ...
 
 
-IMPLEMENTATIONS: dict[str, Callable[[], Table]] = {"table": LeaseTable, "model": Model}
+IMPLEMENTATIONS: dict[str, Callable[[], Table]] = {"table": LeaseTable, "dict": DictTable}
 
 
 def acq_id(number: int) -> bytes:
@@ -90,10 +90,10 @@ def new_bench(implementation: str, batch_size: int, standing: int = STANDING) ->
     return bench
 
 
-def measure(benchmark: BenchmarkFixture, bench: Bench, ready: Callable[[], list[bytes]], rounds: int) -> None:
+def measure(benchmark: BenchmarkFixture, bench: Bench, ready: Callable[[], list[bytes]]) -> None:
     """Time ``apply`` over the batches that ``ready`` makes for each round."""
     fixture: Any = benchmark
-    fixture.pedantic(bench.run, setup=lambda: ((ready(),), {}), rounds=rounds, warmup_rounds=rounds // 10)
+    fixture.pedantic(bench.run, setup=lambda: ((ready(),), {}), rounds=ROUNDS, warmup_rounds=ROUNDS // 10)
     if benchmark.stats is not None:
         per_operation_ns = benchmark.stats.stats.median / OPERATIONS * 1e9
         benchmark.extra_info.update(operations_per_round=OPERATIONS, ns_per_operation=per_operation_ns)
@@ -119,13 +119,13 @@ def results(show: Callable[[str, list[str]], None]) -> Iterator[dict[tuple[str, 
     yield found
     rows = []
     for (what, size, implementation), ns in found.items():
-        model_ns = found.get((what, size, "model"))
-        faster = f"{model_ns / ns:,.0f}x" if model_ns and implementation != "model" else ""
+        dict_ns = found.get((what, size, "dict"))
+        faster = f"{dict_ns / ns:,.1f}x" if dict_ns and implementation != "dict" else ""
         rows.append([f"{what}, batches of {size:,}, {implementation}", f"{ns:,.0f}", f"{1e3 / ns:.2f}", faster])
-    show(f"the table alone, {STANDING:,} other leases held", columns(("", "ns/op", "M op/s", "model / table"), rows))
+    show(f"the table alone, {STANDING:,} other leases held", columns(("", "ns/op", "M op/s", "dict / table"), rows))
 
 
-implementations = pytest.mark.parametrize("implementation", ["table", "model"])
+implementations = pytest.mark.parametrize("implementation", ["table", "dict"])
 batch_sizes = pytest.mark.parametrize("batch_size", [1, 1024])
 Results = dict[tuple[str, int, str], float]
 
@@ -135,7 +135,7 @@ Results = dict[tuple[str, int, str], float]
 @pytest.mark.benchmark(group="table")
 def test_grant(benchmark: BenchmarkFixture, results: Results, batch_size: int, implementation: str) -> None:
     bench = new_bench(implementation, batch_size)
-    measure(benchmark, bench, lambda: grants(bench), ROUNDS[implementation])
+    measure(benchmark, bench, lambda: grants(bench))
     results["grant", batch_size, implementation] = benchmark.extra_info["ns_per_operation"]
 
 
@@ -144,7 +144,7 @@ def test_grant(benchmark: BenchmarkFixture, results: Results, batch_size: int, i
 @pytest.mark.benchmark(group="table")
 def test_renew(benchmark: BenchmarkFixture, results: Results, batch_size: int, implementation: str) -> None:
     bench = new_bench(implementation, batch_size)
-    measure(benchmark, bench, lambda: renewals(bench), ROUNDS[implementation])
+    measure(benchmark, bench, lambda: renewals(bench))
     results["renew", batch_size, implementation] = benchmark.extra_info["ns_per_operation"]
 
 
@@ -153,7 +153,7 @@ def test_renew(benchmark: BenchmarkFixture, results: Results, batch_size: int, i
 @pytest.mark.benchmark(group="table")
 def test_release(benchmark: BenchmarkFixture, results: Results, batch_size: int, implementation: str) -> None:
     bench = new_bench(implementation, batch_size)
-    measure(benchmark, bench, lambda: releases(bench), ROUNDS[implementation])
+    measure(benchmark, bench, lambda: releases(bench))
     results["release", batch_size, implementation] = benchmark.extra_info["ns_per_operation"]
 
 
@@ -163,5 +163,5 @@ def test_among_a_million_leases(
     benchmark: BenchmarkFixture, results: Results, what: Callable[[Bench], list[bytes]]
 ) -> None:
     bench = new_bench("table", 1024, MANY)
-    measure(benchmark, bench, lambda: what(bench), ROUNDS["table"])
+    measure(benchmark, bench, lambda: what(bench))
     results[f"{what.__name__} among {MANY:,} leases", 1024, "table"] = benchmark.extra_info["ns_per_operation"]

@@ -1,4 +1,4 @@
-"""Compare tenure with the locks of Redis, PostgreSQL, etcd and ZooKeeper, and update ``docs/performance.md``."""
+"""Compare tenure with PySyncObj, Redis, PostgreSQL, etcd and ZooKeeper, and update ``docs/performance.md``."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ STORE_ROUNDS = 3
 STORE_SECONDS = 0.6
 QUICK_SECONDS = 0.3
 MEASURED_WITHIN_S = 30
-PEERS = ("redis", "postgresql", "etcd", "zookeeper")
+PEERS = ("pysyncobj", "redis", "postgresql", "etcd", "zookeeper")
 PACKAGES = ("uvloop", "redis", "hiredis", "psycopg", "tooz", "celery-redbeat", "kazoo", "etcd3gw", "aetcd", "grpcio")
 SAVED = install.HOME / "parts.json"
 
 DESCRIPTION = """\
-Compares tenure with the locks of Redis, PostgreSQL, etcd and ZooKeeper on this machine.
+Compares tenure with the locks of PySyncObj, Redis, PostgreSQL, etcd and ZooKeeper on this machine.
 
 It starts the servers on the loopback interface, measures them in turn, and updates the tables and plots of
 docs/performance.md. Each part takes two to five minutes. Use an idle machine.
@@ -116,7 +116,7 @@ def run_part(part: str, peers: list[str], rounds: int, seconds: float) -> tuple[
     with ExitStack() as stack:
         temporary = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="tenure-peers-")))
         for server in needed:
-            if server.removesuffix("-durable") not in set(PEERS) - set(peers):
+            if server.partition("-")[0] not in set(PEERS) - set(peers):
                 print_line(f"starting {server}", sys.stderr)
                 (temporary / server).mkdir()
                 leaders[server] = stack.enter_context(SYSTEMS[server](temporary / server))

@@ -145,6 +145,13 @@ def _zookeeper(system: str, address: str, terms: Terms) -> Locks:
     return lambda name: locks.get(name) or locks.setdefault(name, client.Lock(f"/{name}"))
 
 
+def _pysyncobj(system: str, address: str, terms: Terms) -> Locks:
+    from bench.peers.with_pysyncobj import LEASE_S, Node
+
+    assert not terms.renewed or terms.lease_s == LEASE_S
+    return Node(system, None, address).lock
+
+
 def _tooz(system: str, address: str, terms: Terms) -> Locks:
     from tooz import coordination
 
@@ -182,7 +189,7 @@ def is_tenure(system: str) -> bool:
 def locks_of(system: str, address: str, terms: Terms) -> Locks:
     """Connect to a system as one client, and return its lock factory."""
     others = {"redis": _redis, "durable": _redis, "postgresql": _advisory, "etcd": _etcd, "zookeeper": _zookeeper}
-    others |= {"row": _row, "tooz": _tooz, "redbeat": _redbeat}
+    others |= {"row": _row, "tooz": _tooz, "redbeat": _redbeat, "pysyncobj": _pysyncobj, "tuned": _pysyncobj}
     client = system.replace("-", "/").rpartition("/")[2]
     if system.endswith("no-witness"):
         os.environ["TENURE_WITNESS"] = "0"

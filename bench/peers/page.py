@@ -62,6 +62,8 @@ OTHERS = {
     "postgresql/tenure": STORES["postgresql/tenure"],
     "redis/tenure": STORES["redis/tenure"],
     "etcd/tenure": "tenure on etcd",
+    "pysyncobj": "PySyncObj, defaults",
+    "pysyncobj-tuned": "PySyncObj, tuned",
     **{system: THREADS[system] for system in ("etcd", "zookeeper", "redis")},
     "postgresql/tooz": "tooz on PostgreSQL",
     "redis/tooz": "tooz on Redis",

@@ -14,13 +14,14 @@ import urllib.request
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
+from importlib import metadata
 from pathlib import Path
 
 import pytest
 
 from bench.build import compiled
 from bench.group import running_echo, running_group
-from bench.peers import install
+from bench.peers import install, with_pysyncobj
 from bench.peers.locks import ROW_TABLE, url
 from tenure.stores import lookup
 from tenure.stores.connect import prepare
@@ -78,6 +79,12 @@ def ask(address: str, question: bytes) -> str:
 def tenure(directory: Path, durability: str) -> Iterator[Leader]:
     with running_group(durability=durability) as group:
         yield group.leader
+
+
+@contextmanager
+def pysyncobj(directory: Path, system: str) -> Iterator[Leader]:
+    with with_pysyncobj.running_nodes(system) as members:
+        yield lambda: members
 
 
 @contextmanager
@@ -199,6 +206,7 @@ def zookeeper(directory: Path) -> Iterator[Leader]:
 SYSTEMS: dict[str, Callable[[Path], AbstractContextManager[Leader]]] = {
     "tenure": partial(tenure, durability="fsync"),
     "tenure-process": partial(tenure, durability="process"),
+    **{system: partial(pysyncobj, system=system) for system in with_pysyncobj.SETTINGS},
     "redis": redis,
     "redis-durable": durable_redis,
     "postgresql": postgresql,
@@ -212,6 +220,8 @@ SYSTEMS: dict[str, Callable[[Path], AbstractContextManager[Leader]]] = {
 
 def version(system: str, leader: Leader) -> str:
     """Return the name and version of a running server."""
+    if system == "pysyncobj":
+        return f"{system} {metadata.version(system)}"
     if system == "redis":
         found = re.search(r"redis_version:(\S+)", ask(leader(), b"INFO server\r\n"))
     elif system == "postgresql":

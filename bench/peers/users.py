@@ -25,6 +25,8 @@ from bench.peers.locks import Terms, is_tenure, locks_of, url
 
 LEASE_S = 60
 WARM_UP_S = 0.4
+# At its defaults, PySyncObj grants too few locks to be counted in a shorter time.
+SLOW_SECONDS = 4.0
 # The name includes the process id, because an earlier measurement may have left a lock behind.
 NAME = f"job-{os.getpid()}"
 
@@ -46,10 +48,12 @@ def blocking(system: str, address: str, callers: int) -> Callable[[int], int | N
     if system == "relay":
         host, port = address.split(":")
         return two_messages(socket.create_connection((host, int(port))))
-    locks = [locks_of(system, address, Terms(LEASE_S)) for _ in range(callers)]
+    # As with tenure, the threads of a process share one PySyncObj node.
+    clients = 1 if system.startswith("pysyncobj") else callers
+    locks = [locks_of(system, address, Terms(LEASE_S)) for _ in range(clients)]
 
     def run(caller: int) -> int:
-        with locks[caller](f"{NAME}-{caller}"):
+        with locks[caller % clients](f"{NAME}-{caller}"):
             return work()
 
     return run
@@ -147,7 +151,7 @@ def main(system: str, address: str, kind: str, callers: int, seconds: float) -> 
         run = blocking(system, address, callers)
         # The first lock may take longer than the warm-up.
         run(0)
-        figures = in_threads(run, callers, seconds)
+        figures = in_threads(run, callers, max(seconds, SLOW_SECONDS) if system == "pysyncobj" else seconds)
     else:
         import uvloop
 
