@@ -71,6 +71,8 @@ USAGE_ERRORS: list[tuple[list[str], str]] = [
     (["lock", "x", *UNREACHABLE, "--max-leaders", "0", "--", "true"], "between 1 and"),
     (["lock", "x", *UNREACHABLE, "--max-leaders", "two", "--", "true"], "must be an integer"),
     (["node"], "--listen"),
+    (["node", "--peers", "203.0.113.1:7101,unix:/node"], "none of the peers"),
+    (["node", "--peers", "a:7101,b:7101", "--advertise", "a:7101"], "--advertise needs --listen"),
     (["node", "--listen", "127.0.0.1:0"], "peers"),
     (["node", "--listen", "7101", "--single"], "has no port"),
     (["node", "--listen", "127.0.0.1:7101", "--peers", "nonsense"], "nonsense"),

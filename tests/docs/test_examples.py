@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import tenure
-from tests.docs.markdown import examples, markdown_files
+from tests.docs.markdown import examples, markdown_files, typed
 from tests.docs.support_shop import open_shop
 from tests.docs.support_terminals import Reader, as_replica, the_one_of
 from tests.docs.test_pages import PRINTED
@@ -125,3 +125,21 @@ def test_cancel_frees_a_job_that_hangs_on_a_socket(tmp_path: Path) -> None:
         shop.wait_until_billed(shop.customers)
         worker.end(signal.SIGTERM)
         assert worker.process.returncode == 0
+
+
+@pytest.mark.quick
+def test_the_same_line_starts_three_nodes_which_keep_their_data(tmp_path: Path) -> None:
+    line = "exec " + typed("README.md", "python -m cluster node")
+    with Reader(tmp_path) as reader:
+        addresses = [f"127.0.0.1:{port}" for port in reader.ports]
+        nodes = [reader.start(line) for _ in addresses]
+        for address in addresses:
+            the_one_of(nodes, f"node {address} is ready")
+        with tenure.connect(addresses, timeout=30) as client:
+            client.records.put("kept", b"yes")
+        for node in nodes:
+            node.end(signal.SIGKILL)
+        for _ in range(2):
+            reader.start(line)
+        with tenure.connect(addresses, timeout=30) as client:
+            assert client.records.get("kept") is not None

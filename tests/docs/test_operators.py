@@ -34,12 +34,12 @@ class Operator(ExitStack):
         with connect(at_ports(NODES, self._ports), timeout=30) as coordinator:
             coordinator.state("nightly", consistent=True)
 
-    def type(self, line: str) -> None:
+    def type(self, line: str, *, again: bool = False) -> None:
         words = [
             "backup" if word.startswith(("/var/backups", "FILE")) else word
             for word in shlex.split(at_ports(line, self._ports))[1:]
         ]
-        if line in self._running:
+        if line in self._running and not again:
             return
         if words[0] == "node" or "--watch" in words:
             self._running.add(line)
@@ -58,8 +58,8 @@ def test_documented_commands_succeed(page: str, tmp_path: Path) -> None:
     (tmp_path / "backup.sh").symlink_to(str(shutil.which("true")))
     data, old = tmp_path / "tenure-data", tmp_path / "old"
     with Operator(tmp_path) as operator:
-        for line in typed("docs/setups.md", "tenure node").splitlines():
-            operator.type(line)
+        for _ in range(3):
+            operator.type(typed("docs/setups.md", "tenure node").strip(), again=True)
         operator.wait_for_a_leader()
         for line in lines:
             # Perform the steps that the page describes in prose before this command.

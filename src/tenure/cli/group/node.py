@@ -6,10 +6,12 @@ import argparse
 import asyncio
 import gc
 import signal
+from contextlib import ExitStack, closing
 from typing import TYPE_CHECKING
 
-from tenure._options import LOG_FORMAT, NODE, Parser, log_level, read_tls
+from tenure._options import LOG_FORMAT, NODE, Option, Parser, address, log_level, read_tls
 from tenure.cli.output import BackgroundWriter
+from tenure.runtime.address import Address
 from tenure.runtime.errors import UsageError
 
 if TYPE_CHECKING:
@@ -23,7 +25,9 @@ further nodes are spares that replace dead voters. A voter exits only when the g
 without it; a second signal skips that wait.
 
 With --peers, start a node for each address in the list, usually three. All of them must be running
-for the group to form the first time; after that, a majority is enough.
+for the group to form the first time; after that, a majority is enough. Without --listen, a node takes
+the address in the list that belongs to this machine. If there are several, it takes the first free
+one, and a data directory keeps its address.
 
 If other machines can reach a node, the node and every client need --secret-file or the three
 --tls-* options. A secret only authenticates the handshake, while TLS protects all traffic.
@@ -32,13 +36,13 @@ EXAMPLE = """
 example (the same line on every machine; the DNS name lists them all):
   {prog} node --listen 0.0.0.0:7101 --discover shop:7101 --secret-file node.secrets
 
-example on one machine (run each line in a separate terminal):
-  {prog} node --listen 127.0.0.1:7101 --peers 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
-  {prog} node --listen 127.0.0.1:7102 --peers 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
-  {prog} node --listen 127.0.0.1:7103 --peers 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
+example on one machine (run this line in three terminals):
+  {prog} node --peers 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
 """
 
-OPTIONS = (*NODE, LOG_FORMAT, log_level("info"))
+LISTEN = Option("--listen", "address to listen on (default: this machine's in --peers)", address, metavar="HOST:PORT")
+OPTIONS = (LISTEN, *(option for option in NODE if option.variable != LISTEN.variable), LOG_FORMAT, log_level("info"))
+_NOT_CHOSEN = Address()
 
 
 def declare(parser: Parser) -> None:
@@ -52,12 +56,17 @@ def read_config(args: argparse.Namespace) -> NodeConfig:
     from tenure.cluster.net.secrets import NO_SECRETS
     from tenure.cluster.protocol.limits import HEARTBEAT_S
 
+    if args.listen is None and (args.advertise or not args.peers):
+        raise UsageError(
+            "--advertise needs --listen" if args.advertise else "the node has no address",
+            "pass --listen HOST:PORT, or let it find its own address in --peers",
+        )
     if args.ephemeral and args.data_dir:
         raise UsageError(
             "--ephemeral and --data-dir cannot be used together", "an ephemeral node keeps nothing on disk"
         )
     return NodeConfig(
-        listen=args.listen,
+        listen=args.listen or _NOT_CHOSEN,
         peers=args.peers,
         advertise=args.advertise,
         data_dir=args.data_dir,
@@ -82,21 +91,24 @@ def read_config(args: argparse.Namespace) -> NodeConfig:
 
 
 def execute(args: argparse.Namespace) -> int:
+    from tenure.cli.group import own_address
+    from tenure.cluster.platform.env import RealEnv
     from tenure.cluster.platform.sockets import allow_descriptors
     from tenure.cluster.protocol.limits import DESCRIPTORS_WANTED
     from tenure.runtime.env import new_loop
 
     config = read_config(args)
     allow_descriptors(DESCRIPTORS_WANTED)
-    loop = new_loop()
-    try:
-        loop.run_until_complete(_serve(loop, config, args.drain_timeout))
-    finally:
-        loop.close()
+    with closing(new_loop()) as loop, ExitStack() as reservations:
+        if args.listen is None:
+            with closing(RealEnv(loop)) as env:
+                config = loop.run_until_complete(own_address.choose(env, config, reservations))
+        loop.run_until_complete(_serve(loop, config, args))
     return 0
 
 
-async def _serve(loop: asyncio.AbstractEventLoop, config: NodeConfig, drain_s: float) -> None:
+async def _serve(loop: asyncio.AbstractEventLoop, config: NodeConfig, args: argparse.Namespace) -> None:
+    from tenure.cli.group import own_address
     from tenure.cluster.replica.runner import run_node
 
     stops: asyncio.Queue[None] = asyncio.Queue()
@@ -104,13 +116,15 @@ async def _serve(loop: asyncio.AbstractEventLoop, config: NodeConfig, drain_s: f
         loop.add_signal_handler(number, stops.put_nowait, None)
 
     def ready() -> None:
+        if args.listen is None:
+            own_address.remember(config)
         # Exclude the imported modules from garbage collection, where they would pause a busy node for about 15 ms.
         gc.freeze()
         # Write in the background, so that a full disk or a blocked stdout cannot stall the node.
-        BackgroundWriter("stdout").write(f"tenure: node {config.listen} is ready\n")
+        BackgroundWriter("stdout").write(f"tenure: node {args.listen or config.address} is ready\n")
 
     try:
-        await run_node(config, drain_s, stops, ready)
+        await run_node(config, args.drain_timeout, stops, ready)
     finally:
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.remove_signal_handler(number)
