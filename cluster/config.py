@@ -14,6 +14,7 @@ from tenure.cluster.net import check_exposure
 from tenure.cluster.net.discovery import Discover, DiscoverySource, parse_discover
 from tenure.cluster.net.secrets import NO_SECRETS, Secret, Secrets
 from tenure.cluster.net.tls import Tls
+from tenure.cluster.platform import machine
 from tenure.cluster.platform.ports import Env
 from tenure.cluster.protocol.limits import (
     ELECTION_TIMEOUT_MAX_S,
@@ -53,6 +54,7 @@ class NodeConfig:
             random time in this range.
         metrics: the address on which to serve metrics over HTTP, or None to disable them.
         metrics_names: the lease names whose holders are included in the metrics.
+        host: the name of the pod or machine, for display only.
         forms: whether the node may form a new group with ``peers``. Its replica decides this.
         passive: the node accepts no peers, and only answers requests. Its replica decides this.
     """
@@ -76,6 +78,7 @@ class NodeConfig:
     voters: int = 3
     replace_after_s: float = REPLACE_AFTER_S
     zone: str = ""
+    host: str = ""
     cluster_id: bytes = b""
     node_process: bool = False
     forms: bool = True
@@ -245,6 +248,7 @@ def node_config(
         voters=voter_count(voters),
         replace_after_s=timeout_s(replace_after, "replace_after", least=REPLACE_AFTER_MIN_S),
         zone=parse_zone(zone),
+        host=machine.host_name(),
         cluster_id=parse_cluster_id(cluster_id),
         node_process=flag(node_process, "node_process"),
     )

@@ -12,6 +12,7 @@ class Offer(NamedTuple):
 
     Attributes:
         cluster_id: empty if a new replica asks to be accepted.
+        host: its host name, for display only.
         running_s: how long the replica has been running.
         closing_s: how long it has been closing, or None.
         done: it has finished its work, and asks for permission to stop.
@@ -24,6 +25,7 @@ class Offer(NamedTuple):
 
     cluster_id: bytes = b""
     zone: str = ""
+    host: str = ""
     started_at: float = 0.0
     running_s: float = 0.0
     closing_s: float | None = None

@@ -32,7 +32,13 @@ def cpu_s() -> float:
 
 
 def host_name() -> str:
-    return os.uname().nodename
+    return os.uname().nodename.encode("utf-8", "replace").decode()
+
+
+def default_zone() -> str:
+    """Return a short name that all containers on this machine share."""
+    boot_id = _read(_BOOT_ID)
+    return f"machine-{boot_id[:8]}" if boot_id else host_name()
 
 
 def network_namespace() -> str:

@@ -15,7 +15,7 @@ class MemberStatus(NamedTuple):
     Attributes:
         voter: whether it counts toward a majority. Like ``match_index`` and ``lag``, only the leader knows this.
         level: the highest format level that it can read, or None while it is disconnected.
-        zone: set only in the reply to REPLICAS.
+        zone, host: set only in the reply to REPLICAS.
     """
 
     node_id: str = ""
@@ -26,6 +26,7 @@ class MemberStatus(NamedTuple):
     voter: bool | None = None
     level: int | None = None
     zone: str = ""
+    host: str = ""
 
     @property
     def is_member(self) -> bool:

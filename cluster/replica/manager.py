@@ -133,7 +133,7 @@ class Manager:
                 level = offered.connection.hello.level
                 rows[address] = MemberStatus(address, "spare", 0, 0, connected=True, voter=False, level=level)
             if address in rows and status.voters:
-                rows[address] = rows[address]._replace(zone=offered.offer.zone)
+                rows[address] = rows[address]._replace(zone=offered.offer.zone, host=offered.offer.host)
         members = tuple(rows[address] for address in sorted(rows))
         others = tuple(at for at, offered in self._offers.items() if at not in rows and offered.is_current(now))
         status = self._server.add_details(status)._replace(members=members, non_members=others)

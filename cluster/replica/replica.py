@@ -84,7 +84,7 @@ class Replica(NodeOwner):
         self.directory = DataDirectory(env, config)
         self._on_failure = on_failure
         self._on_node = on_node
-        self._zone = config.zone or machine.describe()["machine"] or machine.host_name()
+        self._zone = config.zone or machine.default_zone()
 
         self._connector = ReplicaConnector(self)
         self._scout = Scout(env, config, self._connector, self.tls)
@@ -324,6 +324,7 @@ class Replica(NodeOwner):
         return Offer(
             cluster_id=self.meta.cluster_id,
             zone=self._zone,
+            host=self.config.host,
             started_at=started_at,
             running_s=self.env.wall() - started_at,
             closing_s=self._drain.closing_s,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -10,8 +11,9 @@ from typing import Any
 import pytest
 
 import tenure
+from tenure.cluster.platform import machine
 from tenure.health import backend
-from tenure.recipes import Supervisor
+from tenure.recipes import MigrationGate, Supervisor
 from tenure.strategic import RankedStrategy
 from tests.cluster.group.conftest import fleet
 from tests.cluster.group.support import Fleet
@@ -71,6 +73,11 @@ def test_a_dead_node_and_a_failing_leader_are_shown_and_then_the_lost_quorum(
     url = stack.enter_context(serving(stack.enter_context(tenure.connect(addresses, timeout=3, wait=False))))
     browser.open(url, VIEWER)
     browser.sees("#home-group", "3 of 3 reachable", "1 more failure")
+    browser.press("Show members")
+    browser.sees("#members", machine.default_zone(), *(f"{machine.host_name()} {address}" for address in addresses))
+    assert not re.search(r"\w{8}(-\w{4}){3}", browser.text("#members").replace(machine.host_name(), ""))
+    browser.screenshots("default-zones")
+    browser.press("Overview")
 
     replicas[2].kill()
     browser.sees("#problems", f"Voter {addresses[2]} has not responded", "price-feed The leader's function has failed")
@@ -110,13 +117,18 @@ def test_a_dead_node_and_a_failing_leader_are_shown_and_then_the_lost_quorum(
     browser.screenshots("no-quorum-group")
 
 
-def test_the_pages_show_who_leads_and_why_and_who_votes(browser: Browser, fleet: Fleet, stack: ExitStack) -> None:
+@pytest.mark.shows("M27")
+def test_the_pages_show_who_leads_and_why_and_who_votes(browser: Browser, fleet: Fleet, stack: ExitStack, monkeypatch: pytest.MonkeyPatch) -> None:
+    def start(host: str, zone: str, *address: str) -> str:
+        monkeypatch.setattr(machine, "host_name", lambda: host)
+        return fleet.start(*address, node_id=host, zone=zone)
+
     addresses = fleet.listed = [f"127.0.0.1:{port}" for port in free_ports(3)]
     for number, zone in enumerate("abc"):
-        fleet.start(addresses[number], node_id=f"web-{number + 1}", zone=f"eu-west-1{zone}")
+        start(f"web-{number + 1}", f"eu-west-1{zone}", addresses[number])
     fleet.await_ready(*addresses)
     addresses = list(addresses)
-    addresses += [fleet.start(node_id=f"web-{number}", zone="eu-west-1c") for number in (4, 5)]
+    addresses += [start(f"web-{number}", "eu-west-1c") for number in (4, 5)]
     fleet.await_ready(*addresses)
     fleet.close(removed := addresses.pop(2))
     fleet.await_voters(*addresses[:3])
@@ -147,21 +159,21 @@ def test_the_pages_show_who_leads_and_why_and_who_votes(browser: Browser, fleet:
     browser.screenshots("election")
 
     browser.press("Raft group")
-    browser.sees("#group-facts", "3 of 3 reachable", "1 more failure", "Spares 1", "Zones with a voter 3")
-    browser.sees("#members", addresses[0], "eu-west-1a")
-    browser.sees("#spares", f"{addresses[3]} Spare eu-west-1c")
-    browser.sees("#changes", f"{removed} stopped being a voter", f"{addresses[2]} became a voter")
+    browser.sees("#group-facts", "3 of 3 reachable", "1 more failure", "Spares 1", "Zones with a voter 3", "Raft leader web-")
+    browser.sees("#members", f"web-1 {addresses[0]}", "eu-west-1a")
+    browser.sees("#spares", f"web-5 {addresses[3]} Spare eu-west-1c")
+    browser.sees("#changes", f"{removed} stopped being a voter", f"web-4 ({addresses[2]}) became a voter")
     browser.screenshots("group")
 
     for web in webs[:3]:
         fail_as_leader(web, "price-feed", ConnectionError("feed.example refused the connection"))
     for web in webs[2:]:
         latch(stack, web, "price-feed")
-    stack.enter_context(webs[0].acquire("schema-migration", lease_time=600))  # type: ignore[arg-type]
+    stack.enter_context(webs[0].acquire("catalog-import", lease_time=600))  # type: ignore[arg-type]
     browser.press("Overview")
     browser.sees("#headline.bad", "1 problem needs attention", "3 elections · 1 lease")
     browser.sees(row("price-feed"), "Failing", "ConnectionError: feed.example", "3 in a row")
-    assert browser.text("#leases").startswith("schema-migration web-1")
+    assert browser.text("#leases").startswith("catalog-import web-1")
     browser.screenshots("elections")
 
 
@@ -196,13 +208,39 @@ def test_hostile_text_stays_text_and_a_stopped_election_can_be_forgotten(
     browser.sees("main", "No elections")
 
 
+@pytest.mark.shows("M27")
+def test_a_migration_is_shown_until_and_after_it_is_applied(browser: Browser, stack: ExitStack) -> None:
+    coordinator = stack.enter_context(tenure.local(node_id="web-1"))
+    latch(stack, coordinator, "webhooks")
+    gate = MigrationGate(coordinator)
+    assert gate.run("schema-v2", lambda: None).applied
+    assert not gate.run("schema-v3", lambda: int("paid_at")).applied
+    browser.open(stack.enter_context(serving(coordinator)), ADMIN)
+    browser.sees(row("schema-v2"), "Migration Applied")
+    browser.sees(row("schema-v3"), "Migration", "ValueError")
+    assert "Applied" not in browser.text(row("schema-v3"))
+    browser.screenshots("migration-failed")
+    assert gate.run("schema-v3", lambda: None).applied
+    browser.sees("#home-elections", "1 led · 2 applied")
+    assert re.findall(r"webhooks|schema-v\d", browser.text("#elections")) == ["webhooks", "schema-v3", "schema-v2"]
+    assert gate.run("schema-v4", lambda: browser.sees(row("schema-v4"), "Migrating web-1")).applied
+    browser.screenshots("migrations")
+    browser.press("schema-v3")
+    browser.sees("main", "Applied", "Who ran it", "web-1 Released")
+    assert "No leader" not in browser.text("main")
+    browser.screenshots("migration")
+
+
+@pytest.mark.shows("M27")
 def test_a_supervisor_lists_its_keys_and_an_elector_its_runs(browser: Browser, stack: ExitStack) -> None:
     coordinator = stack.enter_context(tenure.local(node_id="web-1"))
     tenure.LeaderElector(coordinator).run_if_leader("report", lambda: None)
-    stack.enter_context(Supervisor(coordinator, lambda: ["acme", "globex"], lambda key: None, name="tenants"))
+    stack.enter_context(Supervisor(coordinator, lambda: ["acme", "globex"], lambda key: None, name="tenants", spread=True))
     browser.open(stack.enter_context(serving(coordinator)), ADMIN)
     browser.sees(row("tenants"), "Supervisor Led web-1 2 keys")
-    eventually(lambda: not browser.text("#home-leases"), WITHIN_S, "the keys' leases belong to the election")
+    stack.enter_context(tenure.Lock(coordinator, "order/17"))
+    browser.sees("#home-leases", "1 held", "order/17")
+    browser.screenshots("supervisor")
     browser.press("tenants")
     browser.press("globex")
     browser.sees("#details", "tenants/globex", "web-1 holds the lease")

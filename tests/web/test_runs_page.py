@@ -172,6 +172,7 @@ def test_loop_with_failed_items_is_not_shown_as_done(browser: Browser, site: Sit
     browser.press("Cancel run")
     browser.press("Cancel permanently")
     browser.sees("#recent", "27 done, 2 failed, 1 cancelled")
+    browser.screenshot("cancelled-item")
 
 
 HOSTILE = ["<img src=x onerror=alert(1)>", "</code><script>alert(2)</script>", "\u202eevil\ud800", "w" * 3000]
@@ -232,6 +233,8 @@ def test_skipped_time_is_made_up(browser: Browser, site: Site) -> None:
     coordinator, url = site
     past(coordinator, timed("rates", "schedule", 900), 900, 1.8, failed=(5,))
     browser.open(url + "#/jobs/rates", ADMIN)
+    browser.sees("main", "Make up")
+    browser.screenshots("skipped-times")
     browser.press("Make up")
     browser.sees("#confirm", "A scheduled time, up to")
     browser.screenshot("make-up")

@@ -216,6 +216,7 @@ class MemberInfo:
         match_index: the last index up to which the member's log is known to match the leader's.
         lag: how many log entries the member is behind.
         zone: in a managed group, the member's zone.
+        host: in a managed group, its host name, which in Kubernetes is the name of the pod.
     """
 
     node_id: str
@@ -225,6 +226,7 @@ class MemberInfo:
     match_index: int
     lag: int
     zone: str = ""
+    host: str = ""
 
 
 EventKind = Literal["granted", "extended", "released", "expired", "revoked", "vacated"]

@@ -50,6 +50,11 @@ _NO_TURN: Final = (
 _OPTIONS: Final = ElectionOptions(lease_time=RENEWED_LEASE_S)
 
 
+def membership_lease(name: str) -> str:
+    """Return the name of the lease through which the processes of a supervisor count each other."""
+    return f"{name}:processes"
+
+
 def share_of(this_member: str, processes: Collection[str], keys: Iterable[str]) -> set[str]:
     """Return the keys that the process ``this_member`` should serve.
 
@@ -216,7 +221,7 @@ class _Supervision(ServiceTask):
     async def _assigned_keys(self) -> Set[str]:
         if not self._settings.spread or self._wanted is None:
             return self._wanted or frozenset()
-        group = f"{self.name}:processes"
+        group = membership_lease(self.name)
         if self._membership is None or self._membership.lost.is_set():
             self._membership = await self._coordinator.acquire(
                 group, lease_time=self._settings.options.lease_time, max_leaders=MAX_LEADERS_MAX, auto_extend=True

@@ -62,7 +62,7 @@ async def _read_group(coordinator: AsyncCoordinator) -> BackendView:
     if not status.has_quorum:
         return BackendView("The Raft group has no quorum, so it cannot grant leases.", 0.0, status, members)
     if status.voters:
-        # Only the Raft leader knows the spares and the zones.
+        # Only the Raft leader knows the spares, the zones and the host names.
         with contextlib.suppress(CoordinationError):
             members = plain(await coordinator.members.list(timeout=STATUS_TIMEOUT_S))
     spares = [member for member in members if member["role"] == "spare"]

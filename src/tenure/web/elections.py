@@ -13,6 +13,7 @@ from tenure.core.problems import Problem
 from tenure.core.values import LeaseInfo
 from tenure.electors.reports.status import ElectionStatus
 from tenure.jobs.storage import is_job_lease
+from tenure.recipes.supervisor import membership_lease
 from tenure.web.responses import problem_row
 
 PAGE_ROWS: Final = 50
@@ -34,12 +35,18 @@ _FILTERS: Final[dict[str, Callable[[ElectionView], object]]] = {
 
 
 def summarize(statuses: Sequence[ElectionStatus], problems: Sequence[Problem]) -> list[ElectionView]:
-    """Pair each election with its problems. Those with problems come first, and stopped ones last."""
+    """Pair each election with its problems. Those with problems come first, and those that are over last."""
     by_name: dict[str, list[Problem]] = {}
     for problem in problems:
         by_name.setdefault(problem.subject, []).append(problem)
     views = [ElectionView(status, by_name.get(status.name, ())) for status in statuses]
-    return sorted(views, key=lambda each: (not each.problems, each.status.state == "stopped", each.status.name))
+    return sorted(views, key=lambda each: (not each.problems, *_place(each.status)))
+
+
+def _place(status: ElectionStatus) -> tuple[bool, bool, float, str]:
+    # Migrations accumulate, and the latest matters most.
+    applied = status.state == "applied"
+    return status.state == "stopped", applied, -status.last_active.timestamp() if applied else 0.0, status.name
 
 
 def _row(election: ElectionView, nodes_max: int) -> dict[str, Any]:
@@ -91,5 +98,7 @@ def other_leases(
 ) -> list[LeaseInfo]:
     """Return the leases that belong to no election and no job."""
     names = {*jobs, *(each.status.name for each in elections)}
-    names.update(f"{each.status.name}/{key}" for each in elections for key in each.status.keys)
-    return [lease for lease in leases if lease.name not in names and not is_job_lease(lease.name)]
+    supervisors = [each.status.name for each in elections if each.status.kind == "supervisor"]
+    names.update(map(membership_lease, supervisors))
+    keys = tuple(f"{name}/" for name in supervisors)
+    return [each for each in leases if not (each.name in names or each.name.startswith(keys) or is_job_lease(each.name))]

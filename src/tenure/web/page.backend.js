@@ -9,10 +9,13 @@ const votes = (member) => !["spare", "joining", "leaving"].includes(member.role)
 // A frozen voter keeps its connection, but the health check reports it.
 const responds = (member) => member.connected && !app.health?.problems.some(({ kind, subject }) => kind === "voter_missing" && subject === member.node_id);
 const reachableVoters = () => `${app.overview.members.filter((member) => votes(member) && responds(member)).length} of ${app.overview.members.filter(votes).length}`;
+// Leaders are named after their hosts, so members are too, if the Raft leader knows the name.
+const hostOf = (address) => app.overview.members.find((member) => member.node_id === address)?.host;
+const memberName = (address) => (hostOf(address) ? `${hostOf(address)} (${address})` : address);
 const countdown = () => `Leases are granted again in ${duration(Math.ceil(app.overview.grants_in))}.`;
 
 function transfer(to) {
-  confirmThen({ title: `Make ${to} the Raft leader?`, message: "Requests are delayed briefly during the transfer. Leases are not affected.", confirmLabel: "Transfer" }, async () => (
+  confirmThen({ title: `Make ${memberName(to)} the Raft leader?`, message: "Requests are delayed briefly during the transfer. Leases are not affected.", confirmLabel: "Transfer" }, async () => (
     `The Raft leader is ${(await callApi("api/transfer", { to })).leader || "not known yet"}.`));
 }
 
@@ -33,7 +36,7 @@ function groupFacts() {
     outage ? ["A quorum needs", plural(Math.floor(voters.length / 2) + 1, "voter")] : ["Tolerates", status.tolerates ? plural(status.tolerates, "more failure") : "No further failure"],
     ["Spares", status.voters > 0 && !outage && number(spares)],
     ["Zones with a voter", zones.size > 0 && number(zones.size)],
-    ["Raft leader", outage ? "None" : status.leader],
+    ["Raft leader", outage ? "None" : hostOf(status.leader) ? [hostOf(status.leader), h("small", status.leader)] : status.leader],
   ]);
 }
 
@@ -47,7 +50,7 @@ function memberRow(member) {
   const copy = outage || !responds(member) || member.role === "spare" || !given(member.lag) ? "–" : member.lag ? `${plural(member.lag, "entry", "entries")} behind` : "Up to date";
   const catchingUp = member.role === "follower" && member.voter === false;
   return h("tr", { "data-key": member.node_id },
-    h("td", { title: member.node_id }, h("strong", member.node_id)),
+    h("td", { title: memberName(member.node_id) }, h("strong", member.host || member.node_id), Boolean(member.host) && h("small", member.node_id)),
     h("td", badge(!responds(member) ? ["Unreachable", "bad", "cross"] : catchingUp ? ["Catching up", "warn", "clock"] : ROLES[member.role] ?? badgeFor(member.role))),
     h("td", { title: member.zone, "data-label": member.zone ? "Zone" : null }, member.zone),
     h("td", copy),
@@ -57,12 +60,12 @@ function memberRow(member) {
 function membersSection(id, title, members, note) {
   const zoned = app.overview.members.some((member) => member.zone);
   return h("section", { id }, h("h2", title, h("span", note)), h("div.card.members", members.length
-    ? table(`${id}-list`, ["Address", "Role", zoned ? "Zone" : "", "Log", ""], members.map(memberRow))
+    ? table(`${id}-list`, ["Node", "Role", zoned ? "Zone" : "", "Log", ""], members.map(memberRow))
     : h("p.padded.soft", "There is no spare, so a voter that fails cannot be replaced until another replica starts.")));
 }
 
 function changeLine({ at, node_id: node, kind }) {
-  return h("li", h("span.soft.when", relative(seconds(at))), h("span", h("strong", node), kind === "added" ? " became a voter" : " stopped being a voter"));
+  return h("li", h("span.soft.when", relative(seconds(at))), h("span", h("strong", memberName(node)), kind === "added" ? " became a voter" : " stopped being a voter"));
 }
 
 function groupSections() {

@@ -4,16 +4,19 @@ const ELECTION_STATES = {
   led: ["Led", "good", "check"],
   leaderless: ["No leader", "calm", "clock"],
   idle: ["Idle", "calm", "clock"],
+  pending: ["Pending", "warn", "clock"],
+  applied: ["Applied", "good", "check"],
   stopped: ["Stopped", "calm", "pause"],
   dead: ["All died", "calm", "dash"],
 };
-const ELECTION_KINDS = { latch: "Latch", supervisor: "Supervisor", elector: "Elector" };
+const ELECTION_KINDS = { latch: "Latch", supervisor: "Supervisor", elector: "Elector", migration: "Migration" };
 const ELECTION_FILTERS = { all: "All", problems: "Problems", led: "Led", stopped: "Stopped" };
 const ENDED = ["stopped", "dead"];
 const ASIDE_S = 60;
 const electionList = { filter: "all", search: "", page: 1 };
 
-const electionBadge = ({ problem, state }) => badge(problem ? problemBadge("election", problem) : ELECTION_STATES[state]);
+const electionBadge = ({ problem, kind, state }) => badge(problem ? problemBadge("election", problem)
+  : kind === "migration" && state === "led" ? ["Migrating", "busy", "play"] : ELECTION_STATES[state]);
 const electionKind = ({ kind, max_leaders: slots, strategy }) => [ELECTION_KINDS[kind], slots > 1 && kind !== "supervisor" && `${slots} leaders`, strategy].filter(Boolean).join(" · ");
 const errorOrigin = ({ node_id, at, count }) => [relative(seconds(at)), ` on ${node_id}`, count > 1 && ` · ${number(count)} in a row`];
 
@@ -29,9 +32,9 @@ function stepDown(election, leader) {
   });
 }
 
-function forgetAction({ name, state }) {
+function forgetAction({ name, state, standbys_found: waiting }) {
   const question = { title: `Forget ${name}?`, confirmLabel: "Forget election", danger: true, message: "The election and its last error disappear from the list and from the health check. It reappears if a process takes part in it again." };
-  return app.admin && ENDED.includes(state) && button("Forget", () => confirmThen(question, async () => {
+  return app.admin && (ENDED.includes(state) || (state === "pending" && !waiting)) && button("Forget", () => confirmThen(question, async () => {
     await callApi("api/forget", { name });
     location.hash = link("elections");
     return `Forgot ${name}.`;
@@ -53,7 +56,7 @@ function electionRow(election) {
     h("td", electionBadge(election)),
     h("td", { "data-label": "Leader" }, leaders.length ? nodeNames(election.nodes, election.nodes_found) : h("span.soft", "–"),
       election.nodes_found === 1 && h("small", election.kind === "supervisor" ? plural(election.leaders_found, "key") : ["elected ", relative(seconds(leaders[0].acquired_at))]),
-      !leaders.length && election.state !== "leaderless" && h("small", "last active ", relative(seconds(election.last_active)))),
+      !leaders.length && !["leaderless", "applied"].includes(election.state) && h("small", "last active ", relative(seconds(election.last_active)))),
     h("td", { "data-label": "Standbys" }, standbys.length ? nodeNames(standbys, election.standbys_found) : h("span.soft", "–")),
     h("td", error ? [h(error.over ? "code.error.past" : "code.error", { title: error.message }, error.message), h("small", errorOrigin(error))] : h("span.soft", "–")));
 }
@@ -61,7 +64,7 @@ function electionRow(election) {
 const electionsTable = (elections) => table("elections", ["Election", "Status", "Leader", "Standbys", "Last error"], elections.map(electionRow));
 
 function electionsSummary({ states }) {
-  const words = { led: "led", leaderless: "without a leader", idle: "idle", stopped: "stopped", dead: "whose participants died" };
+  const words = { led: "led", leaderless: "without a leader", idle: "idle", pending: "pending", applied: "applied", stopped: "stopped", dead: "whose participants died" };
   return Object.entries(words).filter(([state]) => states[state]).map(([state, word]) => `${number(states[state])} ${word}`).join(" · ");
 }
 
@@ -70,7 +73,7 @@ async function electionsTab() {
   if (search !== electionList.search) Object.assign(electionList, { search, page: 1 });
   const answer = await callApi(`api/elections?${new URLSearchParams({ show: electionList.filter, search, page: electionList.page })}`);
   const { counts, elections, found, page, pages, first } = answer;
-  if (!counts.all) return { main: [empty("No elections", "A latch, a supervisor or an elector appears here once a process uses it.")] };
+  if (!counts.all) return { main: [empty("No elections", "A latch, a supervisor, a migration or an elector appears here once a process uses it.")] };
   const change = (changes) => () => { Object.assign(electionList, { page: 1 }, changes); scrollTo(0, 0); pollIn(0); };
   const turnTo = (label, to) => h("button", { "data-key": label, onclick: change({ page: to }), disabled: (to < 1 || to > pages) && "" }, label);
   return { main: [
@@ -123,7 +126,7 @@ async function electionTab(name) {
   const [election, lease] = await Promise.all([callApi(`api/election?${query}`).catch(unlessMissing), callApi(`api/name?${query}`).catch((error) => error)]);
   if (!election) return { main: [back, empty("No such election", `No process has recently taken part in “${name}”.`)] };
   const { last_error: error, problems } = election;
-  const continuous = election.kind !== "elector";
+  const continuous = !["elector", "migration"].includes(election.kind);
   const history = () => {
     if (lease instanceof Error) return h("div.card", empty("The history cannot be read", lease.message));
     if (!lease.history.length) return h("div.card", empty("No recent leaders", "The backend only keeps recent lease events."));
@@ -134,10 +137,10 @@ async function electionTab(name) {
     h("div.bar.title", { id: "election-title" }, h("div", h("h1", h("span", name), electionBadge(election)), h("p.soft", electionKind(election))),
       h("div.actions", election.kind !== "supervisor" && h("a.button", { href: link("leases", name) }, "Show lease"), forgetAction(election))),
     problemList(problems, false),
-    h("div.halves", { id: "participants" }, leadersSection(election), standbysSection(election, lease)),
+    election.state !== "applied" && h("div.halves", { id: "participants" }, leadersSection(election), standbysSection(election, lease)),
     error && h("section", { id: "last-error" }, h("h2", "Last error", h("span", errorOrigin(error))), h(error.over ? "code.error.whole.past" : "code.error.whole", error.message)),
     lease.candidates?.length > 0 && h("section", { id: "candidate-list" }, h("h2", "Candidates", h("span", number(lease.candidates_found))), candidatesTable(lease)),
     // Each key of a supervisor has its own lease, with its own history.
-    election.kind !== "supervisor" && h("section", { id: "who-led" }, h("h2", "Who led"), history()),
+    election.kind !== "supervisor" && h("section", { id: "who-led" }, h("h2", election.kind === "migration" ? "Who ran it" : "Who led"), history()),
   ] };
 }

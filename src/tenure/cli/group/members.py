@@ -30,10 +30,11 @@ def _show(args: argparse.Namespace, coordinator: Coordinator, done: str = "") ->
     rows = []
     for member in members:
         log = (None, None) if member.role == "spare" else (member.match_index, member.lag)
-        rows.append((member.node_id, member.role, yes_no(member.voter), yes_no(member.connected), *log, member.zone))
-    head: tuple[str, ...] = ("member", "role", "votes", "connected", "match", "lag", "zone")
+        place = (member.host, member.zone)
+        rows.append((member.node_id, member.role, yes_no(member.voter), yes_no(member.connected), *log, *place))
+    head: tuple[str, ...] = ("member", "role", "votes", "connected", "match", "lag", "host", "zone")
     if not any(member.zone for member in members):
-        head = head[:-1]
+        head = head[:-2]
     emit(f"{done}\n\n" if done else "")
     emit(table(head, [row[: len(head)] for row in rows]))
     return 0
@@ -91,7 +92,8 @@ columns:
   votes   whether the member can vote; after losing its data, it has to catch up first
   match   the last log index that the member has replicated
   lag     the number of log entries that the member is missing
-  zone    in a managed group, the replica's --zone, or else an id of its host
+  host    in a managed group, the name of the replica's pod or machine
+  zone    in a managed group, the replica's --zone, or else an id of its machine
 """,
         """
 examples:

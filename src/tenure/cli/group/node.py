@@ -54,6 +54,7 @@ def read_config(args: argparse.Namespace) -> NodeConfig:
     from tenure.cluster.config import NodeConfig, parse_cluster_id, parse_zone
     from tenure.cluster.net.discovery import parse_discover
     from tenure.cluster.net.secrets import NO_SECRETS
+    from tenure.cluster.platform.machine import host_name
     from tenure.cluster.protocol.limits import HEARTBEAT_S
 
     if args.listen is None and (args.advertise or not args.peers):
@@ -83,6 +84,7 @@ def read_config(args: argparse.Namespace) -> NodeConfig:
         voters=args.voters,
         replace_after_s=args.replace_after,
         zone=parse_zone(args.zone),
+        host=host_name(),
         cluster_id=parse_cluster_id(args.cluster_id),
         metrics_names=args.metrics_names,
         # Send several heartbeats per election timeout, so that one late heartbeat does not trigger an election.
