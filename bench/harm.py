@@ -176,9 +176,9 @@ CASES: list[tuple[str, str, Callable[[str], Worker], Stage, str]] = [
     ("Redis restarts", "redis-py's", Usual, _redis, "restart"),
     ("Redis is flushed", "redis-py's", Usual, _redis, "flush"),
     ("Redis evicts", "redis-py's", Usual, _redis, "evict"),
-    ("Redis fails over to a replica that lags", "redis-py's", Usual, _redis_failover, "dies"),
+    ("Redis fails over to a lagging standby", "redis-py's", Usual, _redis_failover, "dies"),
     ("the same, and the old primary keeps serving A", "redis-py's", Usual, _redis_failover, "serves"),
-    ("PostgreSQL fails over to a replica that lags", "a row", Usual, _postgres, "failover"),
+    ("PostgreSQL fails over to a lagging standby", "a row", Usual, _postgres, "failover"),
     ("PostgreSQL's clock jumps an hour ahead", "a row", Usual, _postgres, "clock"),
     ("PgBouncer in transaction mode", "advisory", Advisory, _postgres, "pooler"),
 ]
