@@ -17,6 +17,9 @@ from tests.support import eventually
 from tests.support.nodes import free_ports
 
 EXAMPLES = examples("docs/tutorial.md")
+# The last example replaces one line of billing.py.
+BEFORE, AFTER = EXAMPLES["billing"].split("coordinator = tenure.connect()\n")
+EXAMPLES["machines"] = BEFORE + EXAMPLES["machines"] + AFTER
 
 
 @pytest.fixture
