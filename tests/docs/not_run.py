@@ -13,7 +13,7 @@ NOT_RUN = {
         "python3 -m venv /opt/tenure ",
         "pip install '.[",
     ),
-    ".ci/run runs it outside the tests": ("python -m tenure demo", "tox"),
+    ".ci/run runs it outside the tests": ("python -m tenure demo",),
     "would run the tests inside a test": ("python -m pytest ", "python -m tests.simulation "),
     "takes minutes: fuzzing with sanitizers": (
         'CFLAGS="-fsanitize=',

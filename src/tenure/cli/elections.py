@@ -28,6 +28,8 @@ states:
   led          somebody leads
   leaderless   a latch has participants, but none of them leads
   idle         an elector is between its runs, or a supervisor has no keys
+  pending      a migration has not been applied yet
+  applied      a migration is done
   stopped      the last participants closed in an orderly way
   dead         the last participants crashed or failed
 
