@@ -137,7 +137,10 @@ def cluster_status(status: NodeStatus) -> ClusterStatus:
         term=status.term,
         leader=status.leader or None,
         has_quorum=status.has_quorum,
-        members=tuple({key: value for key, value in row._asdict().items() if key not in ("zone", "host")} for row in status.members),
+        members=tuple(
+            {key: value for key, value in row._asdict().items() if key not in ("zone", "host")}
+            for row in status.members
+        ),
         commit_index=status.commit_index,
         applied_index=status.applied_index,
         cluster_time=status.cluster_time_ms / 1000,
@@ -173,6 +176,15 @@ def records_share(count: int, size_bytes: int) -> float:
 
 def member_infos(status: NodeStatus) -> tuple[MemberInfo, ...]:
     return tuple(
-        MemberInfo(row.node_id, row.role, bool(row.voter), row.connected, row.match_index or 0, row.lag or 0, row.zone, row.host)
+        MemberInfo(
+            row.node_id,
+            row.role,
+            bool(row.voter),
+            row.connected,
+            row.match_index or 0,
+            row.lag or 0,
+            row.zone,
+            row.host,
+        )
         for row in status.members
     )

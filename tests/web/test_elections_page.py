@@ -118,7 +118,9 @@ def test_a_dead_node_and_a_failing_leader_are_shown_and_then_the_lost_quorum(
 
 
 @pytest.mark.shows("M27")
-def test_the_pages_show_who_leads_and_why_and_who_votes(browser: Browser, fleet: Fleet, stack: ExitStack, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_pages_show_who_leads_and_why_and_who_votes(
+    browser: Browser, fleet: Fleet, stack: ExitStack, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def start(host: str, zone: str, *address: str) -> str:
         monkeypatch.setattr(machine, "host_name", lambda: host)
         return fleet.start(*address, node_id=host, zone=zone)
@@ -159,7 +161,9 @@ def test_the_pages_show_who_leads_and_why_and_who_votes(browser: Browser, fleet:
     browser.screenshots("election")
 
     browser.press("Raft group")
-    browser.sees("#group-facts", "3 of 3 reachable", "1 more failure", "Spares 1", "Zones with a voter 3", "Raft leader web-")
+    browser.sees(
+        "#group-facts", "3 of 3 reachable", "1 more failure", "Spares 1", "Zones with a voter 3", "Raft leader web-"
+    )
     browser.sees("#members", f"web-1 {addresses[0]}", "eu-west-1a")
     browser.sees("#spares", f"web-5 {addresses[3]} Spare eu-west-1c")
     browser.sees("#changes", f"{removed} stopped being a voter", f"web-4 ({addresses[2]}) became a voter")
@@ -235,7 +239,9 @@ def test_a_migration_is_shown_until_and_after_it_is_applied(browser: Browser, st
 def test_a_supervisor_lists_its_keys_and_an_elector_its_runs(browser: Browser, stack: ExitStack) -> None:
     coordinator = stack.enter_context(tenure.local(node_id="web-1"))
     tenure.LeaderElector(coordinator).run_if_leader("report", lambda: None)
-    stack.enter_context(Supervisor(coordinator, lambda: ["acme", "globex"], lambda key: None, name="tenants", spread=True))
+    stack.enter_context(
+        Supervisor(coordinator, lambda: ["acme", "globex"], lambda key: None, name="tenants", spread=True)
+    )
     browser.open(stack.enter_context(serving(coordinator)), ADMIN)
     browser.sees(row("tenants"), "Supervisor Led web-1 2 keys")
     stack.enter_context(tenure.Lock(coordinator, "order/17"))

@@ -101,4 +101,6 @@ def other_leases(
     supervisors = [each.status.name for each in elections if each.status.kind == "supervisor"]
     names.update(map(membership_lease, supervisors))
     keys = tuple(f"{name}/" for name in supervisors)
-    return [each for each in leases if not (each.name in names or each.name.startswith(keys) or is_job_lease(each.name))]
+    return [
+        each for each in leases if not (each.name in names or each.name.startswith(keys) or is_job_lease(each.name))
+    ]
