@@ -143,7 +143,7 @@ def _node_facts(status: NodeStatus) -> NodeFacts:
     return NodeFacts(
         address=status.node_id,
         has_data=status.report.has_data,
-        has_old_data=status.report.set_aside is not None,
+        has_old_data=not status.report.has_data and status.report.best_log is not None,
         wanted_voters=status.report.wanted_voters,
         delay_ms=status.delay_ms,
         delayed_s=status.delayed_ms / 1000,

@@ -41,7 +41,7 @@ class Offer(NamedTuple):
 
 
 class GroupView(NamedTuple):
-    """The Raft leader's reply to an offer. Its size does not depend on the number of spares.
+    """The Raft leader's reply to an offer. Its size is bounded, however many spares there are.
 
     Attributes:
         status: the part of the leader's status that describes the group.
@@ -49,6 +49,7 @@ class GroupView(NamedTuple):
         changing: a voter is about to be added, removed or replaced.
         may_stop: the replica is closing, and the group no longer needs its node.
         second_group: an address at which the leader has recently seen another group.
+        spares: some of the spares that are not closing. The next leader waits for these before it ends the group.
     """
 
     status: GroupStatus = GroupStatus()
@@ -56,6 +57,7 @@ class GroupView(NamedTuple):
     changing: bool = False
     may_stop: bool = False
     second_group: str = ""
+    spares: tuple[str, ...] = ()
 
     @property
     def members(self) -> list[str]:

@@ -93,6 +93,18 @@ class Report(NamedTuple):
     inherited: tuple[LogEnd, ...] = ()
     set_aside: LogEnd | None = None
 
+    @property
+    def has_partial_log(self) -> bool:
+        """Whether it is a spare that has begun to catch up, and has got further than any log that it set aside."""
+        old = self.set_aside
+        is_behind = old is not None and old.cluster_id == self.cluster_id and old.position >= self.position
+        return bool(self.voters and self.cluster_id and self.position[0]) and not (self.has_data or is_behind)
+
+    @property
+    def best_log(self) -> LogEnd | None:
+        """The end of the log from which ``tenure recover`` would start on this replica."""
+        return LogEnd(self.cluster_id, *self.position) if self.has_data or self.has_partial_log else self.set_aside
+
 
 class GroupStatus(NamedTuple):
     """The fields of the leader's ``NodeStatus`` that describe the whole group."""

@@ -45,12 +45,7 @@ class Survivors:
 
     @property
     def logs(self) -> dict[str, LogEnd]:
-        """The end of each replica's log, or else of the log with which it voted before it was removed."""
-        ends = {
-            address: LogEnd(report.cluster_id, *report.position) if report.has_data else report.set_aside
-            for address, report in self.reports.items()
-        }
-        return {address: end for address, end in ends.items() if end is not None}
+        return {address: end for address, report in self.reports.items() if (end := report.best_log) is not None}
 
     @property
     def holders(self) -> dict[str, LogEnd]:
@@ -67,8 +62,12 @@ class Survivors:
         logs = self.holders or dict.fromkeys(self.reports, LogEnd())
         return max(logs, key=lambda address: (logs[address].position, self.reports[address].has_data, address))
 
-    def without_set_aside(self) -> Survivors:
-        return Survivors({at: each._replace(set_aside=None) for at, each in self.reports.items()}, self.members)
+    def without_logs_of_spares(self) -> Survivors:
+        reports = {
+            address: report if report.has_data else report._replace(position=(0, 0), set_aside=None)
+            for address, report in self.reports.items()
+        }
+        return Survivors(reports, self.members)
 
 
 class Recovery:

@@ -1,6 +1,6 @@
 """Carries out the policy on the Raft leader, and answers the replicas' offers.
 
-Everything here is soft state. A new leader starts with none, and relearns it from the next round of offers.
+Everything here is soft state. A new leader knows only some spares, and learns the rest from the next round of offers.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.protocol.limits import VOTER_COUNTS
 from tenure.cluster.protocol.maps import from_map, to_map
 from tenure.cluster.protocol.status import MemberStatus, NodeStatus
+from tenure.cluster.replica.contact import LeaderContact
 from tenure.cluster.replica.drain import RemainingWork
 from tenure.cluster.replica.node import Node
 from tenure.cluster.server import replies
@@ -42,6 +43,7 @@ RETRY_S: Final = 0.5
 """The pause after a step has failed."""
 PASS_OVER_S: Final = 30.0
 """A spare that failed to catch up is only chosen again after this long, unless there is no other."""
+SPARES_NAMED_MAX: Final = 8
 
 
 @dataclass(slots=True)
@@ -77,7 +79,7 @@ class _GroupPhase(enum.Enum):
 class Manager:
     """Manages the group during one of this node's terms as the leader."""
 
-    def __init__(self, env: Env, node: Node, config: NodeConfig) -> None:
+    def __init__(self, env: Env, node: Node, config: NodeConfig, last_view: GroupView | None) -> None:
         self._env = env
         self._server = node.server
         self._raft = node.raft
@@ -86,6 +88,7 @@ class Manager:
         self.term = node.raft.term
         self._began = env.clock()
         self._offers: dict[str, _Offered] = {}
+        self._awaited = set(() if last_view is None else last_view.spares)
         self._progress: dict[str, _Progress] = {}
         self._failed_at: dict[str, float] = {}
         self._evictions: dict[str, Responder] = {}
@@ -116,13 +119,24 @@ class Manager:
         if not offer.cluster_id and self._phase is _GroupPhase.ENDED:
             respond(replies.refused("all replicas of this Raft group are stopping", "", again=True))
             return
+        if not offer.cluster_id and self._raft.member_lists[0].voters:
+            respond = partial(self._respond_after_commit, respond)
         address = connection.hello.node_id
+        self._awaited.discard(address)
         before = self._offers.get(address)
         if offer.done and not (before is not None and before.offer.done):
             self._asked_at = self._env.clock()
         self._offers[address] = _Offered(offer, connection, self._env.clock(), respond)
         is_news = before is None or before.offer._replace(running_s=offer.running_s) != offer
         self._review_within(REVIEW_SOON_S if is_news else REVIEW_S)
+
+    def _respond_after_commit(self, respond: Responder, reply: bytes) -> None:
+        """Prove that this leader still has its majority, because a new replica stays with a group that accepts it."""
+        batcher = self._server.batcher
+        if batcher.serving:
+            batcher.submit(TICK, lambda outcome: respond(reply if outcome == replies.OK else outcome))
+        else:
+            respond(self._server.not_leader())
 
     def list_replicas(self, connection: Connection, operation: list[Any], respond: Responder) -> None:
         status = self._server.status()
@@ -199,6 +213,7 @@ class Manager:
         }
         current = {address: each.offer for address, each in self._offers.items() if each.is_current(now)}
         available = self._available(status, current)
+        staying = self._staying(now)
         group = PolicyInput(
             voters=policy.taking_turns(self._voters(status, members, current, now), self._raft.node_id),
             spares=self._without_failed(self._spares(available), now),
@@ -206,7 +221,7 @@ class Manager:
             leading_s=now - self._began,
             target=status.voters,
             replace_after_s=self._replace_after_s,
-            others_stay=any(each.is_recent(now) and each.offer.stays for each in self._offers.values()),
+            others_stay=bool(staying),
         )
         if group.target:
             self._settle_evictions(group)
@@ -215,7 +230,13 @@ class Manager:
                 self._act(group, status, current)
             self._warn_about_zones(group)
             self._review_within(REVIEW_S)
-        self._answer(group, status, self._is_changing(group, available, current))
+        self._answer(group, status, self._is_changing(group, available, current), staying.difference(members))
+
+    def _staying(self, now: float) -> set[str]:
+        """Return the replicas that have recently told this leader or the previous one that they are not closing."""
+        if now - self._began >= policy.PAUSE_MAX_S:
+            self._awaited.clear()
+        return self._awaited | {at for at, each in self._offers.items() if each.is_recent(now) and each.offer.stays}
 
     def _step_down(self) -> None:
         for offered in self._offers.values():
@@ -381,8 +402,9 @@ class Manager:
         in_progress = self._step is not None or self._phase is _GroupPhase.ENDED or 0 < group.target < len(group.voters)
         return in_progress or (bool(available) and healthy < group.target)
 
-    def _answer(self, group: PolicyInput, status: NodeStatus, changing: bool) -> None:
-        shared = GroupView(status.group, changing=changing, second_group=status.second_group)
+    def _answer(self, group: PolicyInput, status: NodeStatus, changing: bool, spares: set[str]) -> None:
+        named = tuple(sorted(spares)[:SPARES_NAMED_MAX])
+        shared = GroupView(status.group, changing=changing, second_group=status.second_group, spares=named)
         for address, offered in self._offers.items():
             if (respond := offered.respond) is not None:
                 offered.respond = None
@@ -415,14 +437,14 @@ class Manager:
         )
 
 
-def handlers(env: Env, node: Node, config: NodeConfig) -> Handlers:
+def handlers(env: Env, node: Node, config: NodeConfig, contact: LeaderContact) -> Handlers:
     """Return the handlers with which a node manages its group whenever it is the leader."""
     manager: Manager | None = None
 
     def handle(method: Callable[..., None], connection: Connection, operation: list[Any], respond: Responder) -> None:
         nonlocal manager
         if manager is None or manager.term != node.raft.term:
-            manager = Manager(env, node, config)
+            manager = Manager(env, node, config, contact.last_view)
         method(manager, connection, operation, respond)
 
     return {

@@ -530,7 +530,7 @@ class Replica(NodeOwner):
     # What the replica adds to its node: ``NodeOwner``.
 
     def handlers(self, node: Node) -> Handlers:
-        return {**manager.handlers(self.env, node, self.config), **self._survivor.handlers(node)}
+        return {**manager.handlers(self.env, node, self.config, self._contact), **self._survivor.handlers(node)}
 
     def group_changed(self) -> None:
         self.processes.publish(

@@ -43,6 +43,7 @@ class Scout:
         self._discovery = None if config.discover is None else Discovery(config.discover, tls, config.listen.host)
         self.listed = list(config.peers)
         self._found: list[str] = []
+        self._answered: list[str] = []
         self._callers: set[str] = set()
         self._second_group = ""
         self._second_group_until = 0.0
@@ -100,11 +101,13 @@ class Scout:
         asked = [*known, *self._take_callers(me)]
         survey = await self.ask(me, asked)
         # A founder restarts its node when it commits to an attempt, which must not make the others start over.
-        may_be_restarting = not survey.led and any(address in survey.errors for address in self._found)
+        errors = (survey.errors.get(address) for address in self._answered)
+        may_be_restarting = not survey.led and any(isinstance(error, ConnectionError) for error in errors)
         if may_be_restarting or any(address not in asked for address in survey.second_groups):
             await sleep(self._env, RESTART_S)
             survey = await self.ask(me, [*asked, *survey.second_groups])
         reports = {address: each for address, each in survey.reports.items() if address in known or each.cluster_id}
+        self._answered = list(reports)
         self._found = list(dict.fromkeys([*reports, *self._found]))[:REMEMBERED_MAX]
         return survey._replace(reports=reports)
 

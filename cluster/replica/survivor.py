@@ -177,7 +177,7 @@ class Survivor:
 
     async def _recover(self, respond: Responder, longest_ms: int, empty: bool, earlier: bytes, dry_run: bool) -> None:
         me = self._owner.report()
-        as_expected = not me.has_data if empty else me.has_data or me.set_aside
+        as_expected = not me.has_data if empty else me.best_log
         if not (as_expected and (dry_run or (me.left and self._directory.is_placed))):
             respond(replies.refused(f"the replica at {me.address} has changed meanwhile", "try again", again=True))
             return
@@ -202,7 +202,8 @@ class Survivor:
         directory = self._config.directory
         entries = storage.journal[:]
         applied = None
-        if me.has_data and not me.passive and (node := self._owner.node) is not None:
+        is_current = me.has_data or me.has_partial_log
+        if is_current and not me.passive and (node := self._owner.node) is not None:
             # A running node does not keep all the entries that it has applied in memory.
             index = node.raft.status().applied_index
             applied = (index, 0, encode_snapshot(index, 0, (), node.server.table.snapshot())[:])
@@ -214,7 +215,7 @@ class Survivor:
             else:
                 data = (
                     StoppedNodeData(storage.meta.state, entries, applied or storage.snapshots.latest())
-                    if me.has_data
+                    if is_current
                     else read_set_aside(storage, directory)
                 )
                 backup = directories.survivor_of(env, data, directory, me.address).backup

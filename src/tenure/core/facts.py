@@ -11,7 +11,7 @@ class NodeFacts:
     """What one node of a Raft group reports about itself.
 
     Attributes:
-        has_old_data: it has kept the data with which it voted before it was removed.
+        has_old_data: it has the data with which it voted before it was removed, or had begun to catch up.
         wanted_voters: the number of voters in its settings, or 0 without ``discover``.
         delay_ms, delayed_s: by how much the application's threads delay each of its steps, and for how long they have.
         disk_free_bytes: None if the node has no disk.

@@ -165,6 +165,11 @@ FORMING = {
     "a group that has ended is adopted": _mutant(
         patched(LeaderContact, "apply", _accepted), sequences.newcomer_after_the_permission, POLICY + "had ended"
     ),
+    "a leader without a majority accepts a replica": _mutant(
+        patched(Manager, "_respond_after_commit", lambda _, respond, reply: respond(reply)),
+        sequences.newcomer_just_after_the_majority_crashed,
+        POLICY + "had ended",
+    ),
     "one of two groups is adopted": _mutant(
         _arguments(forming, "_choose_group", lambda groups: (groups[:1],)), sequences.two_groups, POLICY + "chose one"
     ),
@@ -323,6 +328,9 @@ LEAVING = {
     ),
     "a paused replica counts as gone": _mutant(
         patched(policy, "PAUSE_MAX_S", manager.OFFER_EXPIRY_S), sequences.last_replica_is_paused, STOPPED
+    ),
+    "a new leader knows no spares": _mutant(
+        patched(manager, "SPARES_NAMED_MAX", 0), sequences.last_spare_is_paused_while_the_leader_changes, STOPPED
     ),
     "a lone spare votes at once": _mutant(
         patched(policy, "PROBATION_S", 0.0), sequences.release_crashes_beside_one_replica, STOPPED

@@ -195,10 +195,6 @@ async def _converge(world: World, controller: Controller) -> None:
         waited_s = world.loop.time() - max(promise.led_at, controller.acted_at)
         return waited_s > PATIENCE_S and controller.pods == controller.staying
 
-    def is_overdue() -> bool:
-        """No group can form while a rollout keeps replacing its founders, so the time counts from the last of them."""
-        return world.loop.time() - max(promise.led_at, controller.acted_at) > PATIENCE_S + RETURN_S
-
     # The rest of a rollout can stop a group again, for example if it has only one replica.
     for _ in range(5):
         await world.expect("the rollout ends", lambda: works() or is_down(), ROLLOUT_S)
@@ -209,9 +205,8 @@ async def _converge(world: World, controller: Controller) -> None:
             case = Case.NO_DATA
             controller.replicas = max(controller.replicas, world.config.voters)
         if case.is_promised:
-            await world.reaches(world.leader, RETURN_S)
-            await world.reaches(lambda: world.leader() or is_overdue(), ROLLOUT_S)
-            world.require(world.leader(), f"there is no leader after {RETURN_S:g} s, although {case.value}")
+            waited_s = PATIENCE_S if case is Case.DATA_RETURNS else 0.0
+            await world.expect(f"there is a leader, because {case.value}", world.leader, RETURN_S - waited_s)
         else:
             await _recover(world, case)
         await world.sleep(2 * TICK_S)

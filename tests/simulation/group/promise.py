@@ -142,9 +142,6 @@ class Promise:
         if not any(each.is_running for each in staying if each is not machine):
             disks = [] if world.config.ephemeral else world.machines if self._has_volumes else staying
             has_data = any(each.saved.cluster_id or each.saved.joined for each in disks)
-            # After such a crash, a closing leader can still give its id to a new replica, so not all have stopped.
-            crashed = self._case in (Case.CRASH_AMONG_FEW, Case.MAJORITY_CRASHED)
-            if has_data or not crashed or world.leader() is None or world.leading_machine() is machine:
-                self._enter(Case.DATA_RETURNS if has_data else Case.NO_DATA)
+            self._enter(Case.DATA_RETURNS if has_data else Case.NO_DATA)
         elif was_ready and not self.ready and world.checks.groups:
             self._enter(Case.NO_READY_REPLICA)

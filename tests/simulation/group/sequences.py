@@ -10,6 +10,7 @@ from tenure.cluster.config import REPLACE_AFTER_S
 from tenure.cluster.replica.drain import DRAIN_TIMEOUT_S
 from tenure.runtime.address import Address
 from tests.simulation.group.machine import Machine
+from tests.simulation.group.recovery import recover
 from tests.simulation.group.world import World
 
 
@@ -133,6 +134,16 @@ async def leader_is_paused_while_only_a_spare_stays(world: World) -> None:
     await _goes_on(world)
 
 
+async def last_spare_is_paused_while_the_leader_changes(world: World) -> None:
+    await _form(world, spares=1)
+    leader = world.leading_machine()
+    (spare,) = world.spares()
+    spare.host.pause()
+    world.loop.call_later(6.0, spare.host.resume)
+    await asyncio.gather(*(_evict(world, each, 0.0 if each is leader else 1.5) for each in world.voters()))
+    await _goes_on(world)
+
+
 async def release_crashes_beside_one_replica(world: World) -> None:
     await _form(world)
     await _evict_together(world, world.machines[1:])
@@ -224,6 +235,31 @@ async def newcomer_after_the_permission(world: World) -> None:
     new = world.add()
     await world.sleep(2.0)
     world.require(not new.saved.cluster_id, "a replica joined a group that had ended")
+
+
+async def newcomer_just_after_the_majority_crashed(world: World) -> None:
+    await _form(world)
+    leader = world.leading_machine()
+    for machine in [each for each in world.machines if each is not leader]:
+        world.destroy(machine)
+    new = world.add()
+    await world.sleep(2.0)
+    world.require(not new.saved.cluster_id, "a replica joined a group that had ended")
+
+
+async def only_a_spare_that_was_catching_up_survives(world: World) -> None:
+    await _form(world, spares=1)
+    (spare,) = world.spares()
+    voters = world.voters()
+    (node,) = world.nodes([spare])
+    world.spawn(voters[0].close())
+    await world.reaches(lambda: node.server.table.record(b"first"), 10.0, poll_s=0.0005)
+    for machine in voters:
+        world.destroy(machine)
+    await world.sleep(3.0)
+    world.require(not spare.saved.joined, "the spare had already caught up")
+    await recover(world)
+    await _goes_on(world)
 
 
 async def permission_of_an_earlier_leader(world: World) -> None:

@@ -28,7 +28,7 @@ def execute(args: argparse.Namespace) -> int:
         recovery = Recovery(io.env, connector, args.timeout)
         survivors = io.run(recovery.find_survivors(addresses))
         if args.empty:
-            survivors = survivors.without_set_aside()
+            survivors = survivors.without_logs_of_spares()
         result = _describe(survivors)
         if not args.json:
             head = ("address", "data", "term", "index")
@@ -62,7 +62,7 @@ def _describe(survivors: Survivors) -> dict[str, Any]:
     logs = survivors.logs
     for address, report in sorted(survivors.reports.items()):
         term, index = logs[address].position if address in logs else (None, None)
-        usable = "yes" if report.has_data else "set aside"
+        usable = "yes" if report.has_data else "partial" if report.has_partial_log else "set aside"
         data = usable if address in holders else "outdated" if address in logs else "no"
         rows.append({"address": report.address, "data": data, "term": term, "index": index})
     source = survivors.reports[survivors.source].address
@@ -84,9 +84,10 @@ def _check_empty(args: argparse.Namespace, survivors: Survivors) -> None:
             f"--empty would discard the data of {survivors.reports[survivors.source].address}",
             "run the command without --empty",
         )
-    if args.empty and not args.longest_lease:
+    if (args.empty or survivors.reports[survivors.source].has_partial_log) and not args.longest_lease:
+        what = "--empty" if args.empty else "a recovery from a partial log"
         raise UsageError(
-            "--empty needs --longest-lease, because nothing else says how long the old leases last",
+            f"{what} needs --longest-lease, because nothing else says how long the old leases last",
             "pass the longest lease time that your applications use, in seconds",
         )
     if not survivors.holders and not args.empty:
