@@ -420,6 +420,36 @@ def test_empty_loop_does_not_stand_in_for_a_lost_one(tenure_fake: FakeCoordinato
     assert (charged, list(states(tenure_fake).values())) == ([1, 2], ["in_doubt"] * lost)
 
 
+@pytest.mark.parametrize("repeat", ["extra run", "submitted run"])
+@pytest.mark.parametrize("lost", ["rerun", "extra run", "scheduled loop whose replay omits an item"])
+def test_extra_run_stands_in_for_any_lost_loop(tenure_fake: FakeCoordinator, lost: str, repeat: str) -> None:
+    jobs = tenure_fake.jobs
+    unpaid = [1]
+    Timeline(tenure_fake)
+    work(job := invoicing(tenure_fake, service := Service(), unpaid, every=PERIOD), PERIOD)
+    backup = Backup(tenure_fake)
+    unpaid.append(2)
+    if lost == "rerun":
+        jobs.rerun("job", f"{jobs.state('job').runs[0].due:%Y-%m-%dT%H:%M:%SZ}")
+    elif lost == "extra run":
+        jobs.run_now("job")
+    work(job, PERIOD * lost.startswith("scheduled"))
+    backup.restore()
+    unpaid.remove(2)
+    work(job)
+    # The first of these runs is affected, and the one after the next scheduled loop is not.
+    for invoice in (2, 4):
+        unpaid.append(invoice)
+        if repeat == "extra run":
+            jobs.run_now("job")
+        else:
+            job.submit(invoice)
+        work(job)
+        unpaid.append(invoice + 1)
+        work(job, PERIOD)
+    assert (service.effects, list(states(tenure_fake).values())) == (dict.fromkeys(unpaid, 1), ["in_doubt"])
+
+
 @pytest.mark.shows("M19")
 def test_doubts_of_an_incident_do_not_slow_a_loop_and_need_one_answer(tenure_fake: FakeCoordinator) -> None:
     work(job := monthly(Timeline(tenure_fake), service := Service(), 25, ("charge", "receipt")))

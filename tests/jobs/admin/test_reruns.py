@@ -170,6 +170,18 @@ def test_cleanup_that_a_rerun_overtakes_repeats_nothing(
     assert (job.run(id).state, list(bank.effects.elements())) == expected
 
 
+def test_rerun_whose_items_expired_while_it_waited_can_only_be_cancelled(fake: FakeCoordinator) -> None:
+    job, id = finished_loop(fake, Service(), "item", scheduled=False)
+    fake.jobs.rerun("job", id)
+    sweep_now(job)
+    assert job.run(id).state == "failed"
+    for force in (False, True):
+        with pytest.raises(tenure.UsageError, match="cancel it; start an extra run"):
+            fake.jobs.retry("job", id, force=force)
+    fake.jobs.cancel("job", id)
+    assert fake.jobs.problems() == []
+
+
 def test_rerun_does_not_repeat_an_expired_item_of_an_earlier_loop(fake: FakeCoordinator) -> None:
     job = billing(fake, [1], bank := Service(), "item")
     job.run("first")

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Collection, Sequence
-from datetime import date
+from datetime import date, datetime
 
 from tests.simulation.billing.programs import Program
 from tests.simulation.billing.shop import DAY, HOUR, Invoice, Shop, moment
@@ -23,14 +23,15 @@ RECORD_BYTES = 1000
 # Once nothing is wrong any more, the operator gets this many rounds to make the health check green.
 ROUNDS_MAX = 4
 OUTAGES = {"service down", "database down"}
-# The events that can explain each kind of problem. Declines, returns, deployments, reruns and extra runs explain none.
+# The events that can explain each kind of problem. Declines, returns and deployments explain none, and neither do
+# reruns and extra runs by themselves.
 CAUSES = {
     "incident": {"failover"},
     "no_worker": {"workers down"},
     "storage_nearly_full": {"peak"},
-    "failed": OUTAGES,
+    "failed": {*OUTAGES, "delayed rerun"},
     "retrying": OUTAGES,
-    "in_doubt": {"service down", "kill", "failover", "backend down"},
+    "in_doubt": {"service down", "kill", "failover", "backend down", "loop that may replace a lost one"},
     "overdue": {*OUTAGES, "workers down", "failover", "peak"},
     "skipped": {*OUTAGES, "workers down", "failover", "peak", "pause"},
 }
@@ -44,6 +45,7 @@ class Judge:
         causes: the events whose effects may not be over.
         by_hand: the days for which tenure has told the operator to use the shop's own records.
         commanded_at: when the operator last gave a command, after which work gets ``LATE_S`` again.
+        has_rerun: a rerun has been accepted, and may not be over.
     """
 
     def __init__(self, timeline: Timeline, shop: Shop, program: Program) -> None:
@@ -55,6 +57,11 @@ class Judge:
         self.causes: set[str] = set()
         self.by_hand: set[date] = set()
         self.commanded_at = 0.0
+        self.has_rerun = False
+        # The periods from lost writes to the recovery after a later scheduled loop, and the start of the current one.
+        self._suspect: list[tuple[datetime, datetime]] = []
+        self._suspect_since: datetime | None = None
+        self._answered_at = 0.0
         self._caused_at = 0.0
         self._rounds = 0
         shop.on_stale_decline = self._stale_decline
@@ -69,6 +76,15 @@ class Judge:
         self.causes.add(cause)
         self._caused_at = self._timeline.now
         self._rounds = 0
+
+    def answered(self, restored_to: float) -> None:
+        self._suspect_since = self._suspect_since or moment(self.last_time(restored_to))
+        self._answered_at = self._timeline.now
+
+    def loop_requested(self, due: datetime) -> None:
+        """The store cannot tell a needless rerun or extra run from one that repeats what a failover has erased."""
+        if self._suspect_since or any(first <= due <= last for first, last in self._suspect):
+            self.disturbed("loop that may replace a lost one")
 
     def wait_for_next_time(self) -> None:
         """The operator has decided to leave the unpaid invoices to the next scheduled time."""
@@ -90,6 +106,9 @@ class Judge:
         return [each for each in due if not (self._program.mails and each.id[0] in self.by_hand)]
 
     def check_health(self, kinds: Collection[str]) -> None:
+        if self.has_rerun and self.causes & {"pause", "workers down", "peak"}:
+            # If outcomes expire while it waits, the requested work cannot be done, and that must not be green.
+            self.causes.add("delayed rerun")
         for kind in kinds:
             if not self.causes & CAUSES.get(kind, set()):
                 raise Violation(f"health: {kind} is reported without a cause")
@@ -98,7 +117,14 @@ class Judge:
                 raise Violation(f"health: green while due invoices are not charged\n{overdue[:3]}")
             self._rounds = 0
             if self._has_recovered():
-                self.causes.clear()
+                self._forget_causes()
+
+    def _forget_causes(self) -> None:
+        self.causes.clear()
+        self.has_rerun = False
+        if self._suspect_since and (last := self.last_time(self._timeline.now - LATE_S)) > self._answered_at:
+            self._suspect.append((self._suspect_since, moment(last)))
+            self._suspect_since = None
 
     def _has_recovered(self) -> bool:
         shop = self._shop

@@ -30,6 +30,7 @@ class Operator:
         self._selects_unpaid = not world.program.mails
         self._given: list[tuple[float, Command]] = []
         self._to_repeat: list[Command] = []
+        self._loop_started_at = 0.0
         self._dismissed: set[datetime] = set()
         self._restored_to: float | None = None
 
@@ -46,6 +47,8 @@ class Operator:
     def failed_over(self, restored_to: float) -> None:
         self._restored_to = min(restored_to, self._restored_to or restored_to)
         self._to_repeat += [command for at, command in self._given if at >= restored_to]
+        if self._loop_started_at >= restored_to:
+            self._to_repeat.append(self.run_now)
 
     async def respond(self, kinds: Collection[str]) -> None:
         remedies = {
@@ -66,6 +69,7 @@ class Operator:
         if (incident := await self._jobs.incident()) is not None:
             assert self._restored_to is not None
             await self._jobs.answer_incident("restored", restored_to=moment(self._restored_to), id=incident.id)
+            self._judge.answered(self._restored_to)
         while self._to_repeat:
             await self.give(self._to_repeat.pop(0))
 
@@ -114,25 +118,33 @@ class Operator:
         try:
             await self._jobs.run_now(self._name, due, force=self._selects_unpaid)
             self._shop.note("backfill", due)
+            self._loop_started_at = self._world.timeline.now
         except tenure.UsageError as refusal:
             self._refused(refusal, due.date())
 
     async def rerun(self, id: str, due: datetime) -> None:
         try:
-            await self._jobs.rerun(self._name, id)
-            self._shop.note("rerun", id)
+            await self._rerun(id, due)
         except tenure.UsageError as refusal:
             self._refused(refusal, due.date())
 
     async def rerun_any(self) -> None:
         if runs := (await self._jobs.state(self._name)).runs:
-            id = f"{self._world.random.choice(runs).due:%Y-%m-%dT%H:%M:%SZ}"
+            due = self._world.random.choice(runs).due
+            assert due is not None
             with contextlib.suppress(tenure.UsageError):
-                await self._jobs.rerun(self._name, id)
-                self._shop.note("rerun", id)
+                await self._rerun(f"{due:%Y-%m-%dT%H:%M:%SZ}", due)
+
+    async def _rerun(self, id: str, due: datetime) -> None:
+        await self._jobs.rerun(self._name, id)
+        self._shop.note("rerun", id)
+        self._loop_started_at = self._world.timeline.now
+        self._judge.has_rerun = True
+        self._judge.loop_requested(due)
 
     async def run_now(self) -> None:
         await self._jobs.run_now(self._name)
+        self._judge.loop_requested(moment(self._world.timeline.now))
 
     def _refused(self, refusal: tenure.UsageError, day: date) -> None:
         self._shop.note("refused", refusal)

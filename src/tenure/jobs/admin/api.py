@@ -281,6 +281,7 @@ class AsyncJobs:
         Args:
             version: reassign the run to this version of the job, for example after a rollback.
             force: retry a failed loop with ``once_per="item"`` even if it may repeat items that have expired.
+                A ``rerun`` cannot be forced.
             again: for a done or cancelled item with ``once_per="item"``, such as a returned payment. The next loop that
                 meets the item repeats all of its steps with new keys. Until then, the item is ``"cancelled"``.
 
@@ -297,8 +298,7 @@ class AsyncJobs:
             if (run := await self._open_run(name, id, _can_continue)).finished:
                 states.revive(run)
             if run.owner is None or await self._was_abandoned(run):
-                if not arguments.flag(force, "force"):
-                    await reruns.check_retry(storage, run)
+                await reruns.check_retry(storage, run, force=arguments.flag(force, "force"))
                 if run.item or run.loop:
                     await self._end_retry_pause(name)
                 with contextlib.suppress(VersionConflictError):

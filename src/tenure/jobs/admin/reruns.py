@@ -22,6 +22,10 @@ from tenure.runtime.errors import UsageError, VersionConflictError
 
 _SHARES_ITEMS: Final = "items that it may share with earlier loops have expired, and would be repeated"
 _FORCE: Final = "if each= returns only items that are still to be done, pass force=True, or --force on the command line"
+_INSTEAD: Final = (
+    'start an extra run if the job has once_per="item" and each= returns exactly what is still to be done, '
+    "and otherwise check your own records"
+)
 
 
 async def _swept(storage: JobStorage, job: str) -> Swept:
@@ -37,10 +41,7 @@ async def rerun(storage: JobStorage, job: str, id: str) -> None:
     while True:
         run = _finished_loop(await storage.peek(run_key(job, id)), f"run {id!r} of {job!r}")
         if (reason := await _why_outcomes_may_be_gone(storage, run)) is not None:
-            raise UsageError(
-                f"run {id!r} of {job!r} cannot be rerun, because {reason}",
-                "tenure can no longer tell which items are missing, so check them in your own records",
-            )
+            raise UsageError(f"run {id!r} of {job!r} cannot be rerun, because {reason}", _INSTEAD)
         states.reopen(run, storage.now())
         with contextlib.suppress(VersionConflictError):
             return await storage.save(run)
@@ -72,11 +73,13 @@ async def _why_outcomes_may_be_gone(storage: JobStorage, loop: StoredRun) -> str
     return None
 
 
-async def check_retry(storage: JobStorage, run: StoredRun) -> None:
-    """Raise UsageError for a failed loop that could repeat items."""
-    is_failed_loop = run.state == "failed" and run.outcomes_since is not None
-    if is_failed_loop and (await _swept(storage, run.job)).may_have_deleted_items_of(run):
-        raise UsageError(f"run {run.id!r} of {run.job!r} was not retried, because {_SHARES_ITEMS}", _FORCE)
+async def check_retry(storage: JobStorage, run: StoredRun, *, force: bool) -> None:
+    """Raise UsageError for a failed loop that could repeat items. A rerun cannot be forced, as it would stop again."""
+    is_rerun = run.loop is not None and run.loop.rerun_at is not None
+    needs_check = run.state == "failed" and run.outcomes_since is not None and (is_rerun or not force)
+    if needs_check and (await _swept(storage, run.job)).may_have_deleted_items_of(run):
+        advice = f"cancel it; {_INSTEAD}" if is_rerun else _FORCE
+        raise UsageError(f"run {run.id!r} of {run.job!r} was not retried, because {_SHARES_ITEMS}", advice)
 
 
 async def do_again(storage: JobStorage, job: str, id: str) -> None:
@@ -148,5 +151,5 @@ async def _checked_skip(storage: JobStorage, about: Registration, cursor: Cursor
     if skip is None:
         raise UsageError(f"{refusal} it is not recorded as skipped, so it may have run", listed)
     if skip.reason == "lost_writes" or await _may_have_lost_writes(storage, due_ms / 1000):
-        raise UsageError(f"{refusal} the store may have lost the record of its run", "check your own records")
+        raise UsageError(f"{refusal} the store may have lost the record of its run", _INSTEAD)
     return skip

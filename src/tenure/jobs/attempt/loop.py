@@ -129,10 +129,13 @@ class Loop:
             scanned_ms = (await self._storage.read(Cursor, job.name) or Cursor()).scanned_ms(history)
             # Without a schedule, a loop can begin at any time, but no outcome is remembered beyond the retention.
             began = [each.began or 0.0 for each in history.runs if each.state == "done"]
-            unscheduled_ms = ms_of(max([self._storage.earliest() - job.retention, *began])) - 1
-            self._run.origin.unscanned_ms = job.plan.after(scanned_ms) if job.plan and scanned_ms else unscheduled_ms
-            lost_until = (await self._storage.incidents()).lost_until
-            self.progress.replaces_lost = self._run.origin.unscanned_ms <= ms_of(lost_until)
+            origin = self._run.origin
+            origin.unscanned_ms = ms_of(max([self._storage.earliest() - job.retention, *began])) - 1
+            if job.plan and scanned_ms:
+                # An extra run may replace a lost loop that somebody had started between two scheduled times.
+                is_extra = origin.requested or origin.due_ms is None
+                origin.unscanned_ms = scanned_ms if is_extra else job.plan.after(scanned_ms)
+            self.progress.replaces_lost = origin.unscanned_ms <= ms_of((await self._storage.incidents()).lost_until)
 
     async def check_once_per(self) -> None:
         """Wait while items are open under the other ``once_per``, because this loop would not recognize them.
