@@ -50,7 +50,7 @@ MUTANTS = {
         replaced(sweep, "_items_before", _stops_with_the_loops), "readme-raft", "Violation: liveness: .*storage_nearly"
     ),
     "items never expire": _mutant(
-        patched(sweep, "_items_before", lambda *args: 0.0), "django-raft", "Violation: storage:", days=120
+        patched(sweep, "_items_before", lambda *args: 0.0), "django-store", "Violation: storage:", days=120
     ),
     "a declined card keeps its key": _mutant(
         patched(steps, "_change_key", lambda *args: None), "fastapi-store", UNPAID, seed=2
