@@ -47,13 +47,18 @@ MUTANTS = {
         days=120,
     ),
     "items do not age while a loop waits for space": _mutant(
-        replaced(sweep, "_items_before", _stops_with_the_loops), "readme-raft", "Violation: liveness: .*storage_nearly"
+        replaced(sweep, "_items_before", _stops_with_the_loops),
+        "readme-raft",
+        "Violation: liveness: .*storage_nearly",
+        seed=1,
     ),
     "items never expire": _mutant(
         patched(sweep, "_items_before", lambda *args: 0.0), "django-store", "Violation: storage:", days=120
     ),
     "a declined card keeps its key": _mutant(
-        patched(steps, "_change_key", lambda *args: None), "fastapi-store", UNPAID, seed=2
+        patched(steps, "_change_key", lambda *args: None), "fastapi-store", UNPAID, seed=5
     ),
-    "a skipped time is no problem": _mutant(patched(health, "_skipped", lambda *args: ()), "fastapi-store", UNPAID),
+    "a skipped time is no problem": _mutant(
+        patched(health, "_skipped", lambda *args: ()), "fastapi-store", UNPAID, seed=15
+    ),
 }
