@@ -102,7 +102,7 @@ MUTANTS = {
         patched(_Call, "_record_duplicate", _nothing),
         _serving("payouts", "freezes", faults_s=40),
         SAFETY + "not listed",
-        seed=1,
+        seed=9,
     ),
     "a schedule is retried": Mutant(
         patched(states, "is_exhausted", lambda *_: False),
@@ -113,7 +113,7 @@ MUTANTS = {
         patched(JobStorage, "incidents", _no_incidents),
         _serving("tick-all", backend="store", fault="lost writes"),
         SAFETY + "has started",
-        seed=8,
+        seed=9,
     ),
     "an incident holds no step": Mutant(
         patched(incidents, "unanswered_since", lambda _: None),
@@ -153,7 +153,10 @@ MUTANTS = {
         SAFETY + "taken over",
     ),
     "each run has its own invoices": Mutant(
-        patched(states, "new_item", _item_of_one_run), _serving("dunning", "service errors"), SAFETY + "not listed"
+        patched(states, "new_item", _item_of_one_run),
+        _serving("dunning", "service errors"),
+        SAFETY + "not listed",
+        seed=1,
     ),
     "a loop is too wide": Mutant(
         patched(_Pace, "allowed", lambda pace, wanted, now: wanted + 4),
@@ -202,7 +205,7 @@ MUTANTS = {
         patched(JobDispatcher, "_poll", _never_again),
         _serving("charges", "kills", "lost messages", backend="store"),
         LIVENESS + "is not finished",
-        seed=11,
+        seed=15,
     ),
     "a resolution wakes no run": Mutant(
         patched(JobStorage, "wake_if_resolved", _nothing),
