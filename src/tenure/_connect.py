@@ -50,7 +50,7 @@ def two_backends(target: str, group: str) -> UsageError:
     """Return the error for two settings that conflict. It omits their values, which may contain a password."""
     return UsageError(
         f"{target} and {group} are both set, and each selects a backend",
-        f"remove {target} to use the Raft group, or else remove {group}",
+        f"remove {target} to use the Raft group of {group}, or else remove {group}",
     )
 
 

@@ -51,13 +51,16 @@ class Fleet:
         self.until(lambda: any(each.is_leader for each in self.latches), step_s=0.2)
         return next(each for each in self.latches if each.is_leader)
 
-    def kill(self, latch: tenure.LeaderLatch) -> None:
-        """Cut the latch's process off for good, which is all that the others see of a crash."""
+    def crash(self, process: Any) -> None:
+        """Cut a process off for good, which is all that the others see of a crash."""
         self.advance(1)
-        self.observer._io.run(self._connectors[latch._coordinator].block())  # type: ignore[index]
-        latch._coordinator._close_soon(0)
-        self.latches.remove(latch)
+        self.observer._io.run(self._connectors[process].block())
+        process._close_soon(0)
         self.advance(1.5)
+
+    def kill(self, latch: tenure.LeaderLatch) -> None:
+        self.crash(latch._coordinator)
+        self.latches.remove(latch)
         latch.close()
 
     def stop(self, latch: tenure.LeaderLatch) -> None:

@@ -385,3 +385,30 @@ def test_a_failure_that_is_in_a_report_and_in_the_past_counts_once() -> None:
     leftover = reports.Failures("a", "KeyError", 1, 19, (19,))
     entries = [reports.ElectionEntry("consumer", "latch", at=20, failures=each) for each in (leftover, past)]
     assert reports.merged(entries).failures == past
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("end", ["applied", "rolled back", "never restarted"])
+def test_a_migration_that_kills_its_process_is_reported(fleet: Fleet, end: str) -> None:
+    def take_part(process: tenure.Coordinator) -> presence.Participation:
+        report = presence.Participation(process, "v2", "migration", tenure.ElectionOptions())
+        fleet.advance(2)
+        return report
+
+    for number in range(5):
+        process = fleet.process(f"web-{number}")
+        take_part(process).elected(process.acquire("v2") or pytest.fail("not granted"))
+        fleet.crash(process)
+        # Kubernetes waits this long before it restarts a container that keeps crashing.
+        fleet.advance(300)
+    assert fleet.problems() == ["election/v2:failing"]
+    if end == "never restarted":
+        fleet.advance(400)
+    else:
+        report = take_part(fleet.process("last"))
+        assert fleet.problems() == ["election/v2:failing"]
+        if end == "applied":
+            report.applied()
+        report.leave(orderly=True)
+        fleet.advance(2)
+    assert fleet.problems() == []

@@ -174,3 +174,11 @@ def test_local_warns_once(caplog: pytest.LogCaptureFixture) -> None:
     with connect_as_configured({"CONNECT": "local"}) as coordinator:
         assert coordinator.ready()
     assert caplog.text.count("coordinates only this process") == 1
+
+
+@pytest.mark.quick
+@pytest.mark.shows("M26")
+def test_client_of_two_groups_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TENURE_DISCOVER", "127.0.0.1:1")
+    with pytest.raises(tenure.UsageError, match="PEERS and DISCOVER are both set"):
+        check({"PEERS": "127.0.0.1:2"})

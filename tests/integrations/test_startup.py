@@ -6,13 +6,14 @@ import asyncio
 import threading
 import warnings
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from typing import Any
 
 import pytest
 
 import tenure
 from tenure.electors.reports.status import read_elections
-from tenure.integrations import _startup, _threaded
+from tenure.integrations import _startup, _threaded, starlette
 from tenure.runtime.steps import without_loop
 from tenure.testing import FakeCoordinator, eventually
 
@@ -52,6 +53,7 @@ def form(request: pytest.FixtureRequest) -> Form:
 @pytest.fixture
 def background(tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch) -> Iterator[Tenure]:
     monkeypatch.setattr(_startup, "PAUSE_S", 0.01)
+    monkeypatch.setattr(_startup, "POLL_S", 0.01)
     monkeypatch.setattr(_startup, "PAUSE_MAX_S", 0.02)
     background = Tenure({"LISTEN": "never read"})
     with background.override(tenure_fake):
@@ -65,9 +67,9 @@ def serving(background: Tenure) -> TestClient:
     return TestClient(app)
 
 
-def as_time_passes(fake: FakeCoordinator, condition: Callable[[], object]) -> None:
+def as_time_passes(fake: FakeCoordinator, condition: Callable[[], object], step_s: float = 1) -> None:
     def step() -> object:
-        fake.clock.advance(1)
+        fake.clock.advance(step_s)
         return condition()
 
     eventually(step, WITHIN_S)
@@ -98,11 +100,12 @@ def test_work_starts_after_all_migrations(background: Tenure, tenure_fake: FakeC
         eventually(lambda: events, WITHIN_S)
         tenure_fake.clock.advance(150)
         assert [client.get(path).status_code for path in ("/healthz", "/readyz")] == [200, 503]
-        assert not background.coordinator.rollout_ready()
+        assert not background.is_ready()
+        assert background.coordinator.rollout_ready(), "there is no embedded node"
         assert states(tenure_fake) == {"v2": "led"}
         assert [lease.name for lease in tenure_fake.leases()] == ["v2"]
         may_end.set()
-        eventually(background.coordinator.rollout_ready, WITHIN_S)
+        eventually(background.is_ready, WITHIN_S)
         assert client.get("/readyz").status_code == 200
         as_time_passes(tenure_fake, lambda: set(events[3:]) == {"job", "schedule", "leader", "tenants/acme"})
         as_time_passes(tenure_fake, lambda: states(tenure_fake).get("v10") == "applied")
@@ -133,7 +136,7 @@ def test_failure_is_reported_and_retried(
         assert client.get("/readyz").status_code == 503
         assert not rows
         repaired.set()
-        as_time_passes(tenure_fake, lambda: background.coordinator.rollout_ready() and not tenure_fake.problems())
+        as_time_passes(tenure_fake, lambda: background.is_ready() and not tenure_fake.problems())
     assert rows == [1]
 
 
@@ -145,23 +148,88 @@ def test_applied_migration_needs_no_backend(
     with tenure_fake.outage():
         with serving(background):
             as_time_passes(tenure_fake, lambda: "apply the migration by hand" in caplog.text)
-            assert not background.coordinator.rollout_ready()
+            assert not background.is_ready()
             by_hand.set()
-            as_time_passes(tenure_fake, background.coordinator.rollout_ready)
+            as_time_passes(tenure_fake, background.is_ready)
         with serving(background):
-            eventually(background.coordinator.rollout_ready, WITHIN_S)
+            eventually(background.is_ready, WITHIN_S)
 
 
-def test_waiting_process_is_ready_as_soon_as_its_sibling(background: Tenure, tenure_fake: FakeCoordinator) -> None:
+def test_process_that_failed_follows_its_sibling_without_a_backoff(
+    background: Tenure, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(_startup, "PAUSE_S", DAY_S)
+    monkeypatch.setattr(starlette, "READY_TIMEOUT_S", WITHIN_S)
     applied = threading.Event()
-    background.migration("v2", is_applied=applied.is_set)(lambda: None)
-    tenure_fake.acquire("v2")
+    job = background.job("job")(lambda run: None)
+    background.migration("v2", is_applied=applied.is_set)(lambda: 1 / 0)
     with serving(background) as client:
-        eventually(lambda: tenure_fake.group_state("v2").waiters, WITHIN_S)
+        eventually(lambda: "migration.failed" in caplog.text, WITHIN_S)
         applied.set()
-        eventually(lambda: client.get("/readyz").status_code == 200, WITHIN_S)
+        assert client.get("/readyz").status_code == 200
+        assert job.started
         applied.clear()
         assert client.get("/readyz").status_code == 200
+
+
+def test_process_whose_work_cannot_start_is_not_ready(background: Tenure, caplog: pytest.LogCaptureFixture) -> None:
+    background.job("job")(lambda run: None).close()
+    background.migration("v2", is_applied=lambda: True)(lambda: None)
+    with serving(background) as client:
+        eventually(lambda: "application.start_failed" in caplog.text, WITHIN_S)
+        assert client.get("/readyz").status_code == 503
+
+
+def test_blocking_migration_takes_its_lost_lease_back(background: Tenure, tenure_fake: FakeCoordinator) -> None:
+    began = threading.Event()
+    may_end = threading.Event()
+
+    @background.migration("v2", is_applied=may_end.is_set)
+    def migrate() -> None:
+        began.set()
+        may_end.wait(2 * WITHIN_S)
+
+    with serving(background):
+        assert began.wait(WITHIN_S)
+        for _ in range(2):
+            with tenure_fake.outage():
+                tenure_fake.clock.advance(200)
+            tenure_fake.clock.advance(2)
+            as_time_passes(tenure_fake, lambda: tenure_fake.state("v2").leader)
+        may_end.set()
+        eventually(lambda: background.is_ready() and not tenure_fake.state("v2").leader, WITHIN_S)
+
+
+def test_waiting_process_holds_back_after_an_outage(
+    background: Tenure, tenure_fake: FakeCoordinator, caplog: pytest.LogCaptureFixture
+) -> None:
+    clock = tenure_fake.clock
+    began: list[float] = []
+    background.migration("v2", is_applied=lambda: began, lease_time=DAY_S)(lambda: began.append(clock.now()))
+    with ExitStack() as stack:
+        with tenure_fake.outage():
+            stack.enter_context(serving(background))
+            as_time_passes(tenure_fake, lambda: "the backend is unavailable" in caplog.text)
+        returned = clock.now()
+        as_time_passes(tenure_fake, background.is_ready, step_s=0.1)
+    assert round(began[0] - returned, 3) >= 5
+
+
+def test_rollout_ready_of_an_embedded_node_waits_from_the_start(
+    background: Tenure, tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tenure_fake._backend.group, "rollout_ready", lambda: True)
+    answers: list[bool] = []
+
+    def ask() -> None:
+        answers.append(background.coordinator.rollout_ready())
+
+    background.migration("v2", is_applied=lambda: len(answers) == 2)(ask)
+    app = fastapi.FastAPI(lifespan=background.lifespan)
+    app.router.on_startup = [ask]
+    with TestClient(app):
+        eventually(background.coordinator.rollout_ready, WITHIN_S)
+    assert answers == [False, False]
 
 
 def test_long_wait_is_a_problem_until_the_process_stops(
@@ -211,4 +279,18 @@ def test_replaced_wsgi_worker_is_ready_at_once(tenure_fake: FakeCoordinator, mon
     background.migration("v2", is_applied=lambda: True)(lambda: None)
     with background.override(tenure_fake):
         background.start()
-        assert background.coordinator.rollout_ready()
+        assert background.is_ready()
+
+
+def test_web_process_waits_for_the_migration_of_a_dedicated_worker(tenure_fake: FakeCoordinator, form: Form) -> None:
+    app = flask.Flask("shop")
+    background = FlaskTenure(app)
+    background.migration("v2", is_applied=form(lambda: flask.current_app.config["VERSION"] >= 2))(lambda: None)
+    with background.override(tenure_fake):
+        assert not background.is_ready()
+        app.config["VERSION"] = 1
+        assert not background.is_ready()
+        app.config["VERSION"] = 2
+        assert background.is_ready()
+        del app.config["VERSION"]
+        assert background.is_ready()

@@ -54,9 +54,7 @@ def election_problems(elections: Iterable[ElectionStatus], now: float) -> list[P
 def _finding(election: ElectionStatus, now: float) -> Finding | None:
     if election.kind == "migration":
         # A failure counts while a process waits for the migration, so rolling the release back ends the problem.
-        if election.warning_since is not None:
-            return "failing", election.warning_since, election.warning
-        return None if election.state == "applied" else _flapping(election, now)
+        return None if election.warning_since is None else ("failing", election.warning_since, election.warning)
     return (
         _failing(election, now)
         or _failed_callback(election, now)

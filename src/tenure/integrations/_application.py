@@ -30,8 +30,9 @@ from tenure.electors.leadership.leader import check_parameters, leader_work
 from tenure.electors.leadership.loop import Leadership, Role
 from tenure.electors.leadership.service import FunctionExited, ServiceTask, on_thread
 from tenure.electors.options import ElectionOptions
+from tenure.electors.runs.background import background
 from tenure.integrations._environment import Settings, connect_as_configured, embeds_node, join_as_configured
-from tenure.integrations._startup import ATTEMPT_WAIT_S, Migration, Startup
+from tenure.integrations._startup import ATTEMPT_WAIT_S, Migration, Startup, are_applied
 from tenure.jobs.decorators import AsyncJob, IsLoop_co, Job, decorator, definition_of, is_async
 from tenure.jobs.definition import (
     DEFAULT_ZONE,
@@ -91,6 +92,7 @@ class Application(ABC):
         self._supervisors: dict[str, Callable[[], AsyncSupervisor]] = {}
         self._migrations: dict[str, Migration] = {}
         self._startup: Startup | None = None
+        self._found_applied = False
         self._excluded: frozenset[str] = frozenset()
         self._is_running = False
         self._in_use = PerProcess(threading.Lock)
@@ -268,8 +270,8 @@ class Application(ABC):
         """Call ``function()`` in one process, before any process that declares it starts its background work.
 
         Migrations run in the order of their declaration, while the server is already running. Until all are applied,
-        ``coordinator.rollout_ready()`` is False. A failure is logged, appears in ``coordinator.problems()``, and is
-        retried with a backoff of up to 30 seconds. A shutdown waits for a migration that has begun.
+        ``is_ready()`` is False. A failure is logged, appears in ``coordinator.problems()``, and is retried with
+        a backoff of up to 30 seconds. A shutdown waits for a migration that has begun.
 
         The function and ``is_applied`` may each be a ``def``, which runs in a thread, or an ``async def``. The
         decorator returns the function unchanged, so you can call it directly.
@@ -417,6 +419,19 @@ class Application(ABC):
             finally:
                 self._stop()
                 self.coordinator._backends.is_starting = False
+                self._found_applied = False
+
+    def is_ready(self) -> bool:
+        """Return whether the migrations are applied and ``coordinator.rollout_ready()`` is true, for a readiness probe.
+
+        It then stays True, even during an outage, and it never raises. A process that runs no background work calls
+        ``is_applied`` here until it has returned true, so use a ``def`` view there.
+        """
+        if self._migrations and not self._is_running and not self._found_applied:
+            if not background().wait(are_applied(list(self._migrations.values()))):
+                return False
+            self._found_applied = True
+        return not self.coordinator._backends.is_starting and self.coordinator.rollout_ready()
 
     @property
     def _is_overridden(self) -> bool:
@@ -429,6 +444,7 @@ class Application(ABC):
         if not in_use.acquire(blocking=False):
             raise UsageError("tenure is already running for this application", "start it only once")
         earlier: list[Backend] = []
+        self.coordinator._backends.is_starting = bool(self._migrations)
 
         def open_to_serve() -> Coordinator:
             # Only this starts an embedded node. Every other use of the coordinator opens a client.
@@ -450,10 +466,10 @@ class Application(ABC):
         finally:
             in_use.release()
 
-    async def _is_migrated(self, timeout_s: float) -> bool:
+    async def _has_started(self, timeout_s: float) -> bool:
         backends = self.coordinator._backends
-        if backends.is_starting and self._startup is not None and await self._startup.all_applied(timeout_s):
-            backends.is_starting = False
+        if backends.is_starting and self._startup is not None:
+            await self._startup.catch_up(timeout_s)
         return not backends.is_starting
 
     def _open(self) -> Coordinator:
@@ -492,6 +508,7 @@ class Application(ABC):
             self.coordinator._backends.is_starting = False
 
         self._leading = {}
+        # A start-up handler may have declared the first migration.
         self.coordinator._backends.is_starting = bool(self._migrations)
         self._is_running = True
         try:

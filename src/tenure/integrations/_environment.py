@@ -103,6 +103,8 @@ def _client_variables(settings: Settings) -> dict[str, str]:
     variables = _variables(settings)
     if not target_of(settings) and is_configured(settings):
         node = _read(NODE, variables)
+        if node.peers and _is_set(settings, "DISCOVER"):
+            raise two_backends("PEERS", "DISCOVER")
         own = [node.advertise or node.listen] if node.listen else []
         variables[CONNECT.variable] = "" if _is_set(settings, "DISCOVER") else _text([*node.peers, *own])
     return variables

@@ -60,7 +60,7 @@ class _Runner:
         asyncio.get_running_loop().set_default_executor(DaemonExecutor("tenure to_thread"))
         try:
             async with self._application._connected(), self._application._run_background_work():
-                await self._application._is_migrated(FIRST_CHECK_S)
+                await self._application._has_started(FIRST_CHECK_S)
                 began.set_result(None)
                 await asyncio.wrap_future(self._stop)
         except BaseException as error:

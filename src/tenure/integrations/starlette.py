@@ -185,10 +185,10 @@ class Tenure(Application):
 
         It fails until the migrations are applied. With an embedded node, it then reports ``Coordinator.rollout_ready``.
         Otherwise it reports ``Coordinator.ready``, so an application that can serve requests without the backend should
-        base its probe on ``rollout_ready`` instead.
+        base its probe on ``is_ready`` instead.
         """
         self._check_running()
-        if not await self._is_migrated(READY_TIMEOUT_S):
+        if not await self._has_started(READY_TIMEOUT_S):
             return JSONResponse({"ready": False, "reason": "the migrations are not applied yet"}, 503)
         if rollout_probe(self.coordinator._backend) is not None:
             if self.coordinator.rollout_ready():

@@ -81,7 +81,7 @@ class Backends:
         except Exception:
             # This process has no backend, but it may have been forked from one with a node.
             ask = self._first_rollout_ready
-        return not self.is_starting and (ask is None or ask())
+        return ask is None or (not self.is_starting and ask())
 
     def check_open(self, about: str) -> None:
         """Raise UsageError if the coordinator is closed or cannot be used in this process."""

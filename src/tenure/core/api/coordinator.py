@@ -222,7 +222,7 @@ class BaseCoordinator(BlockingApi):
         protect. It then stays True, so an outage of the group takes no web traffic away. Without an embedded node, it
         is always True. It sends no request, and never raises.
 
-        The coordinator of a web framework's integration also waits for the application's migrations, on any backend.
+        With an embedded node, the coordinator of a web framework's integration also waits for the migrations.
         """
         return self._backends.rollout_ready()
 

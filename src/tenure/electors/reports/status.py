@@ -27,6 +27,8 @@ from tenure.runtime.steps import without_loop
 # The leases of all elections are read with at most this many listings, each of a common prefix of their names.
 LEASE_LISTINGS_MAX: Final = 8
 STEP_DOWNS_KEPT: Final = 64
+# How long a crashed process may take to return. Kubernetes waits for up to half of this in a crash loop.
+RESTART_S: Final = 600.0
 
 ElectionState = Literal["led", "leaderless", "idle", "stopped", "dead", "applied", "pending"]
 
@@ -169,7 +171,6 @@ def _status(election: _Election, leases: Sequence[LeaseInfo], now: float) -> Ele
     if leases and entry.kind in reports.SINGLE_RUNS:
         standbys |= Counter(leases[0].waiting)
     since = _leaderless_since(election) if state == "leaderless" else None
-    warner = min((each for each, _ in running if each.warning), key=lambda each: each.warned, default=None)
     return ElectionStatus(
         entry.name,
         entry.kind,
@@ -188,9 +189,20 @@ def _status(election: _Election, leases: Sequence[LeaseInfo], now: float) -> Ele
         None if since is None else moment(since),
         next((each.obstacle for each, _ in running if each.obstacle), ""),
         tuple(map(moment, _unplanned_changes(entry.terms))),
-        f"{warner.node_id} reports: {warner.warning}" if warner else "",
-        moment(warner.warned) if warner else None,
+        *_warning(election, now),
     )
+
+
+def _warning(election: _Election, now: float) -> tuple[str, datetime | None]:
+    entry, running = election
+    if warner := min((each for each, _ in running if each.warning), key=lambda each: each.warned, default=None):
+        return f"{warner.node_id} reports: {warner.warning}", moment(warner.warned)
+    # A process that its migration kills cannot report that, and its replacement does not know.
+    is_awaited = entry.active or (not entry.worked and now - entry.died < RESTART_S)
+    if entry.kind == "migration" and is_awaited and entry.died > max(entry.worked, entry.closed):
+        advice = "If that repeats, check its memory limit and the server's timeouts."
+        return f"A process died before the migration was applied. {advice}", moment(entry.died)
+    return "", None
 
 
 def _state(entry: ElectionEntry, is_held: bool) -> ElectionState:

@@ -45,6 +45,7 @@ with extra("django"):
 __all__ = [
     "LeaderCommand",
     "coordinator",
+    "is_ready",
     "job",
     "leader",
     "migration",
@@ -158,6 +159,7 @@ scheduled: Final = _project.scheduled
 leader: Final = _project.leader
 supervisor: Final = _project.supervisor
 migration: Final = _project.migration
+is_ready: Final = _project.is_ready
 override: Final = _project.override
 
 
