@@ -276,7 +276,11 @@ def test_flask_functions_have_an_application_context(tenure_local: tenure.Coordi
 def test_replaced_wsgi_worker_is_ready_at_once(tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_threaded, "FIRST_CHECK_S", WITHIN_S)
     background = FlaskTenure(flask.Flask("shop"))
-    background.migration("v2", is_applied=lambda: True)(lambda: None)
+
+    async def slow_query() -> bool:
+        return await asyncio.sleep(0.2, True)
+
+    background.migration("v2", is_applied=slow_query)(lambda: None)
     with background.override(tenure_fake):
         background.start()
         assert background.is_ready()
