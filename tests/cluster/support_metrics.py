@@ -52,3 +52,14 @@ class MeteredGroup(NodeGroup):
         """Return ``tenure_leading`` for this name summed over all nodes, or None if no node exports it."""
         found = [samples["leading", name] for samples in self.scrape().values() if ("leading", name) in samples]
         return sum(found) if found else None
+
+
+def probe(port: int, path: str) -> int | None:
+    """Return the HTTP status, or None if there is no response."""
+    try:
+        fetch(f"http://127.0.0.1:{port}{path}")
+    except urllib.error.HTTPError as error:
+        return error.code
+    except OSError:
+        return None
+    return 200

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import runpy
 import signal
-import urllib.error
 from collections.abc import Iterator
 from datetime import datetime, timezone
 from pathlib import Path
@@ -13,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import tenure
-from tests.cluster.support_metrics import fetch
+from tests.cluster.support_metrics import probe
 from tests.docs.markdown import examples, rows, typed
 from tests.docs.support_terminals import Reader, Terminal, needs, wait_for_more
 from tests.docs.test_deployment import documents, variables
@@ -36,17 +35,6 @@ def reader(tmp_path: Path) -> Iterator[Reader]:
     settings = {"SHOP_PAUSE": "0.2", "TENURE_TIMEOUT": "30", "PYTEST_ADDOPTS": f"--basetemp={tmp_path}/inner"}
     with Reader(Path(directory), free_ports(8), **settings) as reader:
         yield reader
-
-
-def probe(port: int, path: str) -> int | None:
-    """Return the HTTP status, or None if there is no response."""
-    try:
-        fetch(f"http://127.0.0.1:{port}{path}")
-    except urllib.error.HTTPError as error:
-        return error.code
-    except OSError:
-        return None
-    return 200
 
 
 def stop(replica: Terminal) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import socket
-from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -13,6 +12,7 @@ import pytest
 import tenure
 from tenure._options import CLIENT, Parser
 from tenure.integrations._environment import check, connect_as_configured, embeds_node
+from tests.cluster.support_metrics import probe
 from tests.integrations.support import Servers
 from tests.integrations.test_django import project
 from tests.support import eventually
@@ -21,7 +21,6 @@ from tests.support.nodes import NodeGroup, free_ports
 
 for module in ("django", "flask", "fastapi"):
     pytest.importorskip(module)
-httpx = pytest.importorskip("httpx")
 
 __all__ = ["project"]
 
@@ -55,17 +54,13 @@ def files(project: Path, for_django: object, for_flask: object, for_fastapi: obj
 
 def test_servers_form_a_group_and_hand_over_their_votes_on_sigterm(project: Path) -> None:
     *addresses, web_port, flask_port, api_port = [f"{HOST}:{port}" for port in free_ports(7)]
+    http = int(api_port.partition(":")[2])
     django, flask, api, worker = addresses
     tls = Authority(project).issue("node", HOST)
     (project / "secret").write_text(SECRET)
     shared = {"SECRET_FILE": "secret", "TLS_CERT": str(tls.cert), "TLS_KEY": str(tls.key), "TLS_CA": str(tls.ca)}
     shared |= {"DISCOVER": ",".join(addresses[:3]), "REPLACE_AFTER": "600"}
     written = files(project, shared, {**shared, "LISTEN": flask, "NODE_PROCESS": True}, {**shared, "LISTEN": api})
-
-    def readyz() -> int:
-        with suppress(httpx.HTTPError):
-            return int(httpx.get(f"http://{api_port}/readyz", timeout=10).status_code)
-        return 0
 
     with (
         Servers(project, written, DJANGO_SETTINGS_MODULE="settings") as servers,
@@ -79,16 +74,24 @@ def test_servers_form_a_group_and_hand_over_their_votes_on_sigterm(project: Path
             return replicas(voter=False) == {address}
 
         lines = {
-            api: f"uvicorn api:app --port {api_port.partition(':')[2]}",
+            api: f"uvicorn api:app --port {http}",
             django: f"TENURE_LISTEN={django} gunicorn wsgi --workers 2 --preload -b {web_port}",
             flask: f"gunicorn web:app -b {flask_port}",
         }
         # An address that does not respond may hide a group.
         with socket.create_server((HOST, int(django.partition(":")[2]))):
             running = {api: servers.start(lines[api])}
-            eventually(lambda: readyz() == 503, WITHIN_S, "the first replica serves, but is not ready")
+            eventually(
+                lambda: probe(http, "/readyz") == 503,
+                WITHIN_S,
+                "the first replica serves, but is not ready",
+            )
         running |= {address: servers.start(lines[address]) for address in (django, flask)}
-        eventually(lambda: readyz() == 200 and len(replicas(voter=True)) == 3, WITHIN_S, "the group has formed")
+        eventually(
+            lambda: probe(http, "/readyz") == 200 and len(replicas(voter=True)) == 3,
+            WITHIN_S,
+            "the group has formed",
+        )
         servers.start(f"TENURE_LISTEN={worker} python manage.py tenure work")
         spare = worker
         for address in (django, flask, api):

@@ -5,12 +5,12 @@ from __future__ import annotations
 import os
 import re
 import signal
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 import tenure
+from tests.cluster.support_metrics import probe
 from tests.integrations.support import Servers
 from tests.integrations.test_django import project
 from tests.support import eventually
@@ -18,7 +18,6 @@ from tests.support.nodes import free_ports
 
 for module in ("django", "flask", "fastapi"):
     pytest.importorskip(module)
-httpx = pytest.importorskip("httpx")
 
 __all__ = ["project"]
 pytestmark = pytest.mark.shows("M25")
@@ -81,12 +80,6 @@ background.start()
 }
 
 
-def readyz(port: int) -> int:
-    with suppress(httpx.HTTPError):
-        return int(httpx.get(f"http://127.0.0.1:{port}/readyz", timeout=10).status_code)
-    return 0
-
-
 def pids(servers: Servers, text: str) -> list[int]:
     return [int(pid) for pid in re.findall(rf"new: {text} (\d+)\n", servers.log())]
 
@@ -104,14 +97,14 @@ def release_with_a_migration(directory: Path, seconds: int) -> None:
         servers.start(f"{new} TENURE_LISTEN={api} uvicorn api:app --port {api_port}")
         servers.start(f"{new} TENURE_LISTEN={web} gunicorn web:app --workers 2 --preload -b 127.0.0.1:0")
         eventually(lambda: len(set(pids(servers, "checked"))) == 3 and pids(servers, "nearly done"), WITHIN_S)
-        eventually(lambda: readyz(api_port) == 503, WITHIN_S)
+        eventually(lambda: probe(api_port, "/readyz") == 503, WITHIN_S)
         since = len(servers.log())
         work = ["the queue", "the report", *(f"tenant {key}" for key in "abcdef")]
         eventually(lambda: all(f"old: work on {each}" in servers.log()[since:] for each in work), WITHIN_S)
         (directory / "may-end").touch()
         for each in ("the queue", "the report", "tenant"):
             servers.wait_for(f"new: work on {each}")
-        eventually(lambda: readyz(api_port) == 200, WITHIN_S)
+        eventually(lambda: probe(api_port, "/readyz") == 200, WITHIN_S)
         assert len(pids(servers, "began")) == 1
         assert "new: work" not in servers.log().partition("new: ended")[0]
 

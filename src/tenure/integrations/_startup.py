@@ -74,9 +74,11 @@ class _ReportingGate(AsyncMigrationGate):
     """A gate whose runs are published at once, so that the health check sees a migration that kills its process."""
 
     def __init__(self, coordinator: AsyncBaseCoordinator, migration: Migration) -> None:
-        super().__init__(coordinator, migration.options)
         self.report = Participation(coordinator, migration.id, "migration", migration.options)
-        self._elector._uses = self.report
+        super().__init__(coordinator, migration.options)
+
+    def _observer(self) -> Participation:
+        return self.report
 
 
 class Startup(ServiceTask):

@@ -17,7 +17,7 @@ from tenure.electors import results
 from tenure.electors.callables import check_async, check_returned, check_sync
 from tenure.electors.context import assert_leader
 from tenure.electors.options import ElectionOptions, require_one_leader
-from tenure.electors.reports.presence import ElectorUses
+from tenure.electors.reports.presence import ElectorUses, RunObserver
 from tenure.electors.results import Skipped
 from tenure.electors.runs.blocking import LeaderElector
 from tenure.electors.runs.run import OUTAGE
@@ -93,7 +93,7 @@ class _Gate(ABC):
         self._open(coordinator, options)
         require_one_leader(self._elector.options, "a migration")
         self._elector.options = replace(self._elector.options, free_early=False)
-        self._elector._uses = ElectorUses(1, kind="migration")
+        self._elector._uses = self._observer()
         self._name = name
         self._allow_ephemeral = arguments.flag(allow_ephemeral, "allow_ephemeral")
 
@@ -105,6 +105,9 @@ class _Gate(ABC):
 
     @abstractmethod
     async def _lead(self, name: str, action: Callable[[], Any]) -> results.RunResult[MigrationOutcome]: ...
+
+    def _observer(self) -> RunObserver:
+        return ElectorUses(1, kind="migration")
 
     async def _await_backend(self, key: str) -> None:
         """Wait up to ``wait_time`` until the record can be read. ``acquire`` waits for the backend by itself."""
