@@ -62,6 +62,7 @@ class Browser:
 
     def screenshot(self, name: str) -> None:
         if directory := os.environ.get("SCREENSHOTS"):
+            self.run("document.getElementById('news').style.opacity = 0")
             self.driver.save_screenshot(str(Path(directory) / f"web-{name}.png"))
 
     def screenshots(self, name: str) -> None:

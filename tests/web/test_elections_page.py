@@ -12,6 +12,7 @@ import pytest
 
 import tenure
 from tenure.cluster.platform import machine
+from tenure.electors.reports import presence
 from tenure.health import backend
 from tenure.recipes import MigrationGate, Supervisor
 from tenure.strategic import RankedStrategy
@@ -165,6 +166,7 @@ def test_the_pages_show_who_leads_and_why_and_who_votes(
         "#group-facts", "3 of 3 reachable", "1 more failure", "Spares 1", "Zones with a voter 3", "Raft leader web-"
     )
     browser.sees("#members", f"web-1 {addresses[0]}", "eu-west-1a")
+    browser.sees("#health", "Raft leader web-")
     browser.sees("#spares", f"web-5 {addresses[3]} Spare eu-west-1c")
     browser.sees("#changes", f"{removed} stopped being a voter", f"web-4 ({addresses[2]}) became a voter")
     browser.screenshots("group")
@@ -213,7 +215,10 @@ def test_hostile_text_stays_text_and_a_stopped_election_can_be_forgotten(
 
 
 @pytest.mark.shows("M27")
-def test_a_migration_is_shown_until_and_after_it_is_applied(browser: Browser, stack: ExitStack) -> None:
+def test_a_migration_is_shown_until_and_after_it_is_applied(
+    browser: Browser, stack: ExitStack, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(presence, "ELECTOR_DELAY_S", 0.0)
     coordinator = stack.enter_context(tenure.local(node_id="web-1"))
     latch(stack, coordinator, "webhooks")
     gate = MigrationGate(coordinator)
@@ -228,6 +233,7 @@ def test_a_migration_is_shown_until_and_after_it_is_applied(browser: Browser, st
     browser.sees("#home-elections", "1 led · 2 applied")
     assert re.findall(r"webhooks|schema-v\d", browser.text("#elections")) == ["webhooks", "schema-v3", "schema-v2"]
     assert gate.run("schema-v4", lambda: browser.sees(row("schema-v4"), "Migrating web-1")).applied
+    browser.sees(row("schema-v4"), "Applied")
     browser.screenshots("migrations")
     browser.press("schema-v3")
     browser.sees("main", "Applied", "Who ran it", "web-1 Released")

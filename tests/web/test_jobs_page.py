@@ -223,6 +223,7 @@ def test_admin_handles_finished_items_skipped_times_and_the_doubts_of_an_inciden
         browser.run(f"location.hash = '#/jobs/job{place}'")
         browser.sees("body", shown)
         for button in buttons:
+            browser.screenshot("before-" + button.lower().replace(" ", "-"))
             browser.press(button)
         browser.sees("#news", news)
 
@@ -231,7 +232,7 @@ def test_admin_handles_finished_items_skipped_times_and_the_doubts_of_an_inciden
     browser.open(url, ADMIN)
     command("", "Skipped times", "Dismiss times", "Dismiss all", news="Dismissed the skipped times")
     command("/a:1", "Do again", "Do again", "Repeat all steps", news="does it again")
-    command("/a:2", "card declined", "Skip item", "Skip from now on", news="Loops skip a:2")
+    command("/a:2", "If a loop meets it again", "Skip item", "Skip from now on", news="Loops skip a:2")
     command("/a:2", "card declined", "Retry", "Retry run", news="will be retried")
     declare_restore(coordinator.jobs)
     job.run("b")

@@ -119,7 +119,7 @@ def test_killed_raft_leader_is_shown_as_unreachable(
     browser.sees("#promises", *admin.promises.sentences())
     (node,) = [node for node in group.nodes if node.address == leader]
     node.kill()
-    eventually(lambda: f"Raft leader {leader}" not in browser.text("#health"), 4.0, "the page has changed")
+    eventually(lambda: f"Raft leader {leader}" not in browser.text("#health"), WITHIN_S, "the page has changed")
     browser.sees("#members", f"{leader} Unreachable", "Leader")
     group.start()
 

@@ -170,7 +170,7 @@ def test_loop_with_failed_items_is_not_shown_as_done(browser: Browser, site: Sit
     browser.sees("#details", "the card was declined", "Loop night")
     browser.screenshot("item")
     browser.press("Cancel run")
-    browser.press("Cancel permanently")
+    browser.press("Cancel item")
     browser.sees("#recent", "27 done, 2 failed, 1 cancelled")
     browser.screenshot("cancelled-item")
 

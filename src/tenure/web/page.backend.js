@@ -12,6 +12,7 @@ const reachableVoters = () => `${app.overview.members.filter((member) => votes(m
 // Leaders are named after their hosts, so members are too, if the Raft leader knows the name.
 const hostOf = (address) => app.overview.members.find((member) => member.node_id === address)?.host;
 const memberName = (address) => (hostOf(address) ? `${hostOf(address)} (${address})` : address);
+const byHost = (one, other) => (one.host ?? "").localeCompare(other.host ?? "", "en", { numeric: true });
 const countdown = () => `Leases are granted again in ${duration(Math.ceil(app.overview.grants_in))}.`;
 
 function transfer(to) {
@@ -60,7 +61,7 @@ function memberRow(member) {
 function membersSection(id, title, members, note) {
   const zoned = app.overview.members.some((member) => member.zone);
   return h("section", { id }, h("h2", title, h("span", note)), h("div.card.members", members.length
-    ? table(`${id}-list`, ["Node", "Role", zoned ? "Zone" : "", "Log", ""], members.map(memberRow))
+    ? table(`${id}-list`, ["Node", "Role", zoned ? "Zone" : "", "Log", ""], [...members].sort(byHost).map(memberRow))
     : h("p.padded.soft", "There is no spare, so a voter that fails cannot be replaced until another replica starts.")));
 }
 
@@ -76,7 +77,7 @@ function groupSections() {
     membersSection("members", "Voters", members.filter((member) => member.role !== "spare"), outage && `as ${status.node_id} sees them`),
     status.voters > 0 && !outage && membersSection("spares", "Spares", spares, sparesFound > spares.length && `${spares.length} of ${number(sparesFound)}`),
     h("section", { id: "changes" }, h("h2", "Recent changes"), h("ul.card.points", status.changes.length ? status.changes.map(changeLine)
-      : h("li.soft", `The voters have not changed since ${status.node_id} started.`))),
+      : h("li.soft", `The voters have not changed since ${memberName(status.node_id)} started.`))),
   ];
 }
 

@@ -150,7 +150,7 @@ function runActions(job, run, all) {
   const version = stranded ? ` The run moves from version ${run.version} to version ${job.version} of the job.` : "";
   const retry = { title: `Retry run ${run.id}?`, confirmLabel: "Retry run", message: `${RETRY_MESSAGE}${version}` };
   const retried = () => ({ ...body, command: "retry", version: stranded ? job.version : null });
-  const cancel = { title: `Cancel run ${run.id}?`, confirmLabel: "Cancel permanently", danger: true, message: CANCEL_MESSAGE };
+  const cancel = { title: `Cancel run ${run.id}?`, confirmLabel: run.parent ? "Cancel item" : "Cancel permanently", danger: true, message: CANCEL_MESSAGE };
   const start = { title: `Start run ${run.id} now?`, confirmLabel: "Start run", message: `The run starts now instead of at ${date(run.wake_at)}.` };
   const missing = run.state === "failed" && !openStep(run) ? run.steps.filter((step) => step.result_missing) : [];
   return [
@@ -341,6 +341,7 @@ function runSheet(job, run) {
       ["Worker", run.node_id], ["Attempts without progress", run.attempts || null], [run.state === "scheduled" ? "Due" : "Next attempt", given(run.wake_at) && [relative(run.wake_at), h("small", date(run.wake_at))]], ["Version", run.version],
       ["Item", run.item], ["Items", given(run.items) && h("a", { href: link("runs", job.name, run.id) }, itemsText(run))],
       ["Loop", run.parent && h("a", { href: link("jobs", job.name, run.parent) }, run.parent)],
+      ["Resumes", run.released && "If a loop meets it again"],
     ]),
     run.not_kept && h("p.soft", { id: "not-kept" }, run.not_kept),
     run.args.length > 0 && [h("h3", "Arguments"), h("div", { id: "arguments" }, (app.admin ? run.args : [null]).map(valueBox))],

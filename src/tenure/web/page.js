@@ -46,7 +46,7 @@ function showHeader() {
   show(get("tabs"), Object.entries(tabs).map(([tab, label]) => label && h("a", { href: link(tab), "data-key": tab, "aria-current": tab === current && "page" }, label)));
   const [tone, state] = !overview || overview.outage || failed ? ["bad", overview?.status && overview.outage ? "No quorum" : "Unavailable"]
     : !health ? ["calm", "Checking …"] : health.found ? ["bad", plural(health.found, "problem")] : overview.grants_in > 0 ? ["busy", "Grace period"]
-    : ["good", overview.status?.members.length > 1 ? `Raft leader ${overview.status.leader}` : storeName(overview)];
+    : ["good", overview.status?.members.length > 1 ? `Raft leader ${hostOf(overview.status.leader) || overview.status.leader}` : storeName(overview)];
   get("health").className = tone;
   setText("health", overview ? `${state} · ${overview.user}` : state);
   get("login").hidden = !overview?.can_log_in;
