@@ -20,6 +20,7 @@ from tenure.cluster.platform.ports import Env
 from tenure.cluster.storage import meta
 from tenure.runtime.address import Address
 from tests.cli.support_cli import WITHIN_S, start
+from tests.support import eventually
 from tests.support.nodes import free_ports
 
 DNS = {"here": ["192.0.2.1"], "there": ["192.0.2.2"], "debian": ["127.0.1.1"], "127.0.0.1": ["127.0.0.1"]}
@@ -116,6 +117,7 @@ def test_directories_keep_their_addresses_when_nodes_restart_in_another_order(st
     first, second, third = map(run("a", "b", "c").__getitem__, peers)
     with tenure.connect(peers, timeout=WITHIN_S) as client:
         client.records.put("kept", b"yes")
+        eventually(lambda: all(each.voter for each in client.members.list()), WITHIN_S, "all three have joined")
     # The third node gets a new disk, which is not among those of the founders.
     nodes[third].kill()
     nodes[third].wait()

@@ -137,6 +137,7 @@ def test_the_same_line_starts_three_nodes_which_keep_their_data(tmp_path: Path) 
             the_one_of(nodes, f"node {address} is ready")
         with tenure.connect(addresses, timeout=30) as client:
             client.records.put("kept", b"yes")
+            eventually(lambda: all(each.voter for each in client.members.list()), 30, "all three have joined")
         for node in nodes:
             node.end(signal.SIGKILL)
         for _ in range(2):
