@@ -14,8 +14,8 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
-from pysyncobj import SyncObj, SyncObjConf
-from pysyncobj.batteries import ReplLockManager
+from pysyncobj import SyncObj, SyncObjConf  # type: ignore[import-untyped]
+from pysyncobj.batteries import ReplLockManager  # type: ignore[import-untyped]
 
 from bench.report import ROOT
 from tenure.testing import eventually, free_ports
