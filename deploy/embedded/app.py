@@ -4,6 +4,7 @@ import logging
 import os
 
 import shop
+from anyio import CapacityLimiter, to_thread
 from fastapi import FastAPI
 from fastapi.responses import JSONResponse
 
@@ -14,6 +15,8 @@ from tenure.strategic import RankedStrategy
 RANK = int(os.environ.get("SHOP_RANK", "10"))
 LEASE_TIME = float(os.environ.get("SHOP_LEASE_TIME", "10"))
 PAUSE = float(os.environ.get("SHOP_PAUSE", "5"))
+# Submissions wait during an outage, so they must not share the threads of the other routes.
+SUBMITTERS = CapacityLimiter(40)
 
 logging.basicConfig(level=logging.INFO, format="%(asctime)s [%(process)d] %(levelname)s %(message)s")
 
@@ -59,15 +62,15 @@ def fulfill(run, order):
 
 
 @app.post("/orders/{order}")
-def place_order(order: int):
-    fulfill.submit(f"order-{order}", order)
+async def place_order(order: int):
+    await to_thread.run_sync(fulfill.submit, f"order-{order}", order, limiter=SUBMITTERS)
     return {"accepted": order}
 
 
 @app.post("/restock/{item}")
-def restock(item: int):
-    with tenure.Lock(background.coordinator, f"stock/{item}", wait_time=2):
-        shop.restock(item)
+async def restock(item: int):
+    async with tenure.aio.Lock(background.coordinator.aio, f"stock/{item}", wait_time=2):
+        await to_thread.run_sync(shop.restock, item)
     return {"restocked": item}
 
 

@@ -99,7 +99,7 @@ def test_status_says_what_a_replica_waits_for(fleet: Fleet, tmp_path: Path) -> N
     alone = fleet.start()
     eventually(lambda: "needs 3 replicas" in run(tmp_path, f"status --connect {alone}", 69), WITHIN_S)
     (finding,) = findings(tmp_path, alone)
-    assert finding.startswith(f"error: No Raft group has formed, and {alone} is waiting: a new Raft group needs 3")
+    assert finding.startswith(f"error: No Raft group was found, and {alone} is waiting: a new Raft group needs 3")
 
 
 def test_doctor_reports_a_second_group(fleet: Fleet, tmp_path: Path) -> None:

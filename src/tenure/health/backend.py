@@ -94,8 +94,8 @@ def _no_quorum(group: GroupFacts) -> Iterator[_Found]:
         return
     if group.wanted_voters and not (group.formed or group.wanted_id):
         node = group.nodes[0]
-        message = f"No Raft group has formed, and {node.address} is waiting: {node.waiting}."
-        yield _Found("no_quorum", f"{message} The group forms by itself once that is resolved.")
+        message = f"No Raft group was found, and {node.address} is waiting: {node.waiting}."
+        yield _Found("no_quorum", f"{message} It joins or forms one by itself once that is resolved.")
         return
     advice = _managed_advice(group) if group.wanted_voters else _static_advice(group)
     message = " ".join(["The Raft group has no quorum, so it cannot grant leases.", *advice])
