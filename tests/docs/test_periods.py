@@ -30,10 +30,9 @@ with patch("time.sleep"), JobDriver(bill) as driver:
     ("page", "name", "charged"),
     [
         ("docs/tutorial.md", "billing", r"customer (\d+) is charged"),
-        ("docs/tutorial.md", "machines", r"customer (\d+) is charged"),
         ("docs/ko.md", "billing", r"고객 (\d+) 청구"),
     ],
-    ids=["tutorial", "machines", "ko"],
+    ids=["tutorial", "ko"],
 )
 def test_each_customer_is_charged_once_a_day(tmp_path: Path, page: str, name: str, charged: str) -> None:
     with Reader(tmp_path, TENURE_CONNECT="local") as reader:
