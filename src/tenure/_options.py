@@ -276,7 +276,7 @@ def log_level(default: str) -> Option:
 
 CLIENT: tuple[Option, ...] = (CONNECT, DISCOVER, SECRET_FILE, *TLS, NODE_ID, TIMEOUT, LOG_FORMAT, log_level("error"))
 NODE: tuple[Option, ...] = (
-    Option("--listen", "address to listen on, for nodes and clients", address, required=True, metavar="HOST:PORT"),
+    Option("--listen", "address to listen on (default: this machine's in --peers)", address, metavar="HOST:PORT"),
     Option(
         "--peers",
         "comma-separated addresses of all nodes; use the same list on every node",

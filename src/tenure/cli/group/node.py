@@ -9,7 +9,7 @@ import signal
 from contextlib import ExitStack, closing
 from typing import TYPE_CHECKING
 
-from tenure._options import LOG_FORMAT, NODE, Option, Parser, address, log_level, read_tls
+from tenure._options import LOG_FORMAT, NODE, Parser, log_level, read_tls
 from tenure.cli.output import BackgroundWriter
 from tenure.runtime.address import Address
 from tenure.runtime.errors import UsageError
@@ -40,8 +40,7 @@ example on one machine (run this line in three terminals):
   {prog} node --peers 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
 """
 
-LISTEN = Option("--listen", "address to listen on (default: this machine's in --peers)", address, metavar="HOST:PORT")
-OPTIONS = (LISTEN, *(option for option in NODE if option.variable != LISTEN.variable), LOG_FORMAT, log_level("info"))
+OPTIONS = (*NODE, LOG_FORMAT, log_level("info"))
 _NOT_CHOSEN = Address()
 
 
