@@ -8,7 +8,6 @@ from dataclasses import replace
 
 from tenure.cluster.group.policy import SETTLE_S
 from tenure.cluster.raft.member_changes import CONNECT_S
-from tenure.cluster.replica.manager import PASS_OVER_S
 from tests.simulation.group.machine import Machine
 from tests.simulation.group.world import World
 
@@ -67,9 +66,6 @@ async def replacement(world: World) -> None:
     listeners.update(hidden)
     world.require(ranked[0] in world.voters(), f"the best spare, {ranked[0]}, was not chosen")
     world.require(max(map(len, history)) == world.config.voters, "a spare was added before the dead voter was removed")
-    if hidden:
-        # The leader passes over a spare that has failed for this long, even if its zone needs a voter.
-        await world.sleep(PASS_OVER_S)
     await world.finish()
 
 

@@ -12,6 +12,7 @@ from dataclasses import replace
 from typing import Any
 
 from tenure.cluster.config import NodeConfig
+from tenure.cluster.replica.manager import PASS_OVER_S
 from tenure.cluster.replica.node import Node
 from tenure.runtime.address import Address
 from tests.simulation.group.checks import Checks
@@ -201,7 +202,10 @@ class World(SimWorld):
         for machine in self.machines:
             machine.drive.trigger, machine.drive.crash_at = "", 0
             machine.start()
-        await self.expect("the group is whole and spread", lambda: self._is_settled() and self._is_spread(), SETTLE_S)
+        await self.settle()
+        # A spare that has failed or was removed by command is passed over, even if its zone needs a voter.
+        within_s = PASS_OVER_S + SETTLE_S
+        await self.expect("the group is whole and spread", lambda: self._is_settled() and self._is_spread(), within_s)
         changes, grants = len(self.checks.history), self.counts["grants"]
         await self.sleep(self.config.replace_after_s + QUIET_S)
         await self.expect("a lease is granted", lambda: self.counts["grants"] > grants, SETTLE_S)
