@@ -263,7 +263,7 @@ class Replica(NodeOwner):
     async def _watch_group(self) -> None:
         may_recover = not self._contact.is_recent and self.meta.voters > 0 and self.directory.has_data
         more = [*self._scout.listed, *self._survivor.addresses()] if may_recover else []
-        survey = await self._scout.look(self.address, more, has_leader=self.view is not None)
+        survey = await self._scout.look(self.report(), more, has_leader=self.view is not None)
         await self.running()
         me = self.report()
         if group := forming.group_to_join(me, survey, has_leader=self.view is not None):
@@ -307,7 +307,9 @@ class Replica(NodeOwner):
             # Its own node takes part in the election.
             return ""
         members = [address for address in self._known_members() if address != self.address]
-        survey = await self._scout.ask(self.address, members, until_led=self.meta.cluster_id)
+        survey = await self._scout.ask(
+            self.address, members, lambda status: status.has_quorum and status.report.cluster_id == self.meta.cluster_id
+        )
         return (await self.running()).leader() or survey.leader_for(self.meta.cluster_id)
 
     def _known_members(self) -> list[str]:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
 from tenure.cluster.client.link.connector import Connector
 from tenure.cluster.client.link.direct import ask_nodes
 from tenure.cluster.config import NodeConfig
+from tenure.cluster.group import succession
 from tenure.cluster.group.forming import Survey
 from tenure.cluster.net.discovery import Discovery
 from tenure.cluster.net.tls import Credentials
@@ -68,12 +69,11 @@ class Scout:
             return None
         return Unavailable(self._discovery.problem, f"check that {self._discovery} gives the addresses of all replicas")
 
-    async def ask(self, me: str, addresses: Iterable[str], until_led: bytes | None = None) -> Survey:
-        """Wait for all answers, or only until one names a leader of the group ``until_led``."""
-        answers = await ask_nodes(
-            self._env, self._connector, "replica", me, addresses, RESPONSE_TIMEOUT_S,
-            lambda status: status.has_quorum and status.report.cluster_id == until_led,
-        )  # fmt: skip
+    async def ask(
+        self, me: str, addresses: Iterable[str], enough: Callable[[NodeStatus], bool] = lambda status: False
+    ) -> Survey:
+        """Wait for all answers, or only until one is ``enough``."""
+        answers = await ask_nodes(self._env, self._connector, "replica", me, addresses, RESPONSE_TIMEOUT_S, enough)
         statuses = {address: answer for address, answer in answers.items() if isinstance(answer, NodeStatus)}
         by_term = sorted(statuses.values(), key=lambda status: status.term)
         return Survey(
@@ -111,13 +111,18 @@ class Scout:
         self._found = list(dict.fromkeys([*reports, *self._found]))[:REMEMBERED_MAX]
         return survey._replace(reports=reports)
 
-    async def look(self, me: str, more: Collection[str], *, has_leader: bool) -> Survey:
-        """Survey for a replica that has a group: a sample, and the addresses in ``more``."""
+    async def look(self, own: Report, more: Collection[str], *, has_leader: bool) -> Survey:
+        """Survey for a replica that has a group: a sample, and the addresses in ``more``.
+
+        It ends as soon as it finds a group that has replaced its own, before the old voters can elect a leader.
+        """
+        me = own.address
         callers = self._take_callers(me)
         addresses = [*self._sample([each for each in self.listed if each != me], SAMPLE), *more, self.second_group]
         if not has_leader:
             addresses += callers
-        return await self.ask(me, [address for address in addresses if address not in ("", me)])
+        others = [address for address in addresses if address not in ("", me)]
+        return await self.ask(me, others, lambda status: succession.yields(own, status.report, True))
 
     @property
     def second_group(self) -> str:

@@ -262,6 +262,22 @@ async def only_a_spare_that_was_catching_up_survives(world: World) -> None:
     await _goes_on(world)
 
 
+async def old_majority_returns_after_a_recovery(world: World) -> None:
+    """A StatefulSet grows again with its old volumes, and the address of the third voter stays silent."""
+    await _form(world, spares=1)
+    silent, *returning = world.voters()
+    world.network.absent.add(silent.host.name)
+    for machine in (silent, *returning):
+        world.destroy(machine)
+    await recover(world)
+    world.machines += returning
+    for machine in returning:
+        machine.start()
+    has_led = await world.reaches(lambda: any(node.raft.is_leader for node in world.nodes(returning)), 3.0)
+    world.require(not has_led, "the old group elected a leader beside its successor")
+    await world.settle()
+
+
 async def permission_of_an_earlier_leader(world: World) -> None:
     """All close, and the followers still work when the leader stops. The one that they elect accepts a newcomer."""
     await _form(world)

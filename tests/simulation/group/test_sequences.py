@@ -21,6 +21,7 @@ from tests.simulation.group.run import Sequence, play_sequence
         sequences.restart_keeps_the_vote,
         sequences.five_to_three_then_crash,
         sequences.slow_spare,
+        sequences.old_majority_returns_after_a_recovery,
         sequences.last_spare_is_paused_while_the_leader_changes,
         sequences.newcomer_just_after_the_majority_crashed,
         sequences.only_a_spare_that_was_catching_up_survives,
