@@ -28,16 +28,9 @@ def run(directory: Path, line: str, status: int = 0, **variables: str) -> str:
 
 def findings(directory: Path, address: str) -> list[str]:
     found = json.loads(run(directory, f"doctor --connect {address} --json", 1))["findings"]
+    # If this process stalls during one of its nodes' few writes, their disks look slow.
+    found = [each for each in found if not each["text"].startswith("a disk write")]
     return [f"{each['severity']}: {each['text']}; {each['remedy']}" for each in found]
-
-
-def lasting_findings(directory: Path, address: str, count: int) -> list[str]:
-    """A stall of this process makes its nodes look silent for a moment, and their disks look slow for good."""
-    for _ in range(3):
-        found = [each for each in findings(directory, address) if not each.startswith("warning: a disk write")]
-        if len(found) == count:
-            return found
-    raise AssertionError(f"expected {count} findings, got {found}")
 
 
 @pytest.fixture
@@ -70,7 +63,7 @@ def test_commands_describe_a_static_group_through_a_node_that_is_no_member(
     assert [row["node_id"] for row in ask("members list")["members"]] == sorted(members)
     assert ask("snapshot save first")["members"] == ask("snapshot save second --any-node")["members"] == sorted(members)
     assert ask(f"transfer {members[1]}") == {"leader": members[1]}
-    same_machine, client = lasting_findings(tmp_path, outsider, 2)
+    same_machine, client = findings(tmp_path, outsider)
     assert outsider not in same_machine
     assert client.startswith(f"notice: {outsider} is not a member")
 
@@ -94,7 +87,7 @@ def test_commands_manage_a_group_through_a_spare(fleet: Fleet, tmp_path: Path) -
     assert "kind          managed, 3 voters\n" in run(tmp_path, f"status --discover {spare}")
     for line in ("snapshot save first", "snapshot save second --any-node"):
         assert json.loads(run(tmp_path, f"{line} --connect {spare} --json"))["members"] == sorted(voters)
-    zone, settings = lasting_findings(tmp_path, voters[0], 2)
+    zone, settings = findings(tmp_path, voters[0])
     assert zone.startswith("warning: a majority of the voters is in the zone west")
     assert settings.startswith(f"warning: {spare} is configured for a managed group of 5 voters")
     assert "was replaced" in run(tmp_path, f"members remove {voters[0]} --connect {spare}")
