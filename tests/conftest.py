@@ -7,6 +7,7 @@ are restored here so that signal tests also work in a background job.
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 from collections import Counter
@@ -68,6 +69,18 @@ def pytest_configure(config: pytest.Config) -> None:
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
     stalls.skip_if_exempt(item)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def short_garbage_collections() -> None:
+    """Hide pytest's own objects from the collector. Scanning them stops the nodes in this process for too long."""
+    gc.collect()
+    gc.freeze()
+
+
+def pytest_sessionfinish() -> None:
+    # pytest's last collection reports the resources that were never closed.
+    gc.unfreeze()
 
 
 @pytest.fixture

@@ -147,7 +147,6 @@ def coordinator() -> Iterator[tenure.Coordinator]:
         # Freezing the existing objects speeds up the ``gc.collect()`` in ``left_held``.
         gc.freeze()
         yield opened
-        gc.unfreeze()
 
 
 def left_held(coordinator: tenure.Coordinator) -> bool:
