@@ -114,7 +114,7 @@ SAMPLES: list[Stored] = [
         "item",
     ),
     r.Control([r.Pause(100, 200), r.Pause(900)], 2, 3000, ["night"], [100]),
-    r.Cursor(1000, 2000, 3000, "night", [r.Skip(100, 200, "paused", 0.5, True)], 900, 1100, 50),
+    r.Cursor(1000, 2000, 3000, "night", [r.Skip(100, 200, "paused", 0.5, True)], 900, 1100, 50, "eve"),
     r.JobHistory([SUMMARY], r.Streak(2, FAILURE, r.Failure(10.5, "again"), over=True), 11.5, 1000, 1.25),
     r.Swept(12.5, 2.5),
     Brake(12.5, 10, 1),

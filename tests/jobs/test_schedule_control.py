@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import threading
 from datetime import datetime, timezone
+from unittest import mock
 
 import pytest
 
 import tenure
 from tenure.jobs import Run
+from tenure.jobs.execution.executor import Disposition
 from tenure.jobs.model.records import HISTORY_LENGTH
 from tenure.jobs.storage import JobStorage
+from tenure.jobs.worker import inline
 from tenure.jobs.worker.dispatcher import POLL_S
 from tenure.runtime.steps import without_loop
 from tenure.testing import FakeCoordinator, JobDriver
@@ -126,6 +129,27 @@ def test_request_runs_during_a_pause_and_replaces_no_scheduled_time(tenure_fake:
         tenure_fake.jobs.run_now("job")
         driver.advance(1)
     assert (times.ran[1:], times.skipped()) == ([1, 1 + 0.001 / PERIOD], [])
+
+
+@KINDS
+@pytest.mark.parametrize("extra_runs", [0, 1, 2])
+def test_run_held_back_by_a_pause_goes_before_later_times(
+    tenure_fake: FakeCoordinator, kind: str, extra_runs: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    times = Timeline(tenure_fake)
+    with JobDriver(times.periodic(kind, catch_up="all")) as driver:
+        tenure_fake.clock.advance(3 * PERIOD)
+        before_write(monkeypatch, lambda key, _: key.startswith("job/run/"), lambda: tenure_fake.jobs.pause("job"))
+        driver.advance(1)
+        for _ in range(extra_runs):
+            tenure_fake.jobs.run_now("job")
+            driver.advance(1)
+        assert len(times.ran) == extra_runs
+        # The worker checks the schedule before it looks at its queue again.
+        monkeypatch.setattr(inline, "take_turn", mock.AsyncMock(return_value=Disposition("idle")))
+        tenure_fake.jobs.resume("job")
+        driver.advance(1)
+    assert times.ran[extra_runs:] == [1, 2, 3]
 
 
 @pytest.mark.parametrize("command", ["resume", "run_now"])

@@ -306,9 +306,11 @@ async def _start(
     cursor, decision, run = await _decide(job, waiting_since_ms)
     if run is None or job.stopping.is_set():
         return Disposition("taken")
-    previous = None if cursor.newest is None else await storage.peek(run_key(job.name, cursor.newest))
-    if previous is not None and (outcome := await _finish_previous(job, worker, runner, resources, previous)):
-        return outcome
+    earlier = await _earlier_runs(job, cursor)
+    for previous in earlier:
+        if outcome := await _finish_previous(job, worker, runner, resources, previous):
+            return outcome
+    cursor.overtaken = next((each.id for each in earlier if each.state in ("ready", "running")), None)
     if job.starts_only_retries:
         return Disposition("not_now")
     created = await storage.create(run, wake=False)
@@ -320,6 +322,12 @@ async def _start(
     outcome = await attempt(job, worker, runner, found, resources)
     await _pass_on_delay(job, cursor)
     return outcome
+
+
+async def _earlier_runs(job: Definition, cursor: Cursor) -> list[StoredRun]:
+    """Return the runs that may have to finish before the next one starts, oldest first."""
+    found = [await job.io.peek(run_key(job.name, each)) for each in (cursor.overtaken, cursor.newest) if each]
+    return [run for run in found if run is not None]
 
 
 async def _pass_on_delay(job: Definition, cursor: Cursor) -> None:

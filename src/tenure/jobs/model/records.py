@@ -497,6 +497,7 @@ class Cursor(Stored):
         next_ms: the next scheduled time, stored so that readers do not need to evaluate the schedule.
         followed_ms: the ``Control.requested_ms`` of the last ``run_now`` request for which a run was created.
         newest: the id of the most recently created run.
+        overtaken: the id of an earlier run that a pause was holding back when ``newest`` was created.
         skipped: the most recent ranges of skipped times, oldest first. A time leaves them when it is made up.
         delayed_from_ms, delayed_to_ms: retries have kept these times from starting, so ``catch_up`` skips none of them.
         began_ms: when the schedule began, or replaced one whose last loop was done. It is 0 if that is unknown.
@@ -510,6 +511,7 @@ class Cursor(Stored):
     delayed_from_ms: int = 0
     delayed_to_ms: int = 0
     began_ms: int = 0
+    overtaken: str | None = None
 
     def scanned_ms(self, history: JobHistory) -> int:
         """Return the time up to which no scheduled loop can be missing from the store, or 0 if that is unknown."""
