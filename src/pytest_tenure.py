@@ -23,7 +23,7 @@ def _end(coordinator: Coordinator) -> None:
 
     coordinator.close(limit=0)
     # Flush the coordinator's log records now, so that pytest does not attribute them to the next test.
-    logs.flush()
+    logs.flush(limit_s=10)
 
 
 @pytest.fixture

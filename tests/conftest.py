@@ -103,7 +103,7 @@ def pytest_runtest_teardown() -> Generator[None, None, None]:
         return (yield)
     finally:
         # Otherwise, a record could end up in the next test's ``caplog``.
-        logs.flush()
+        logs.flush(30)
 
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:

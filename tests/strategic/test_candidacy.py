@@ -141,7 +141,7 @@ def test_closing_the_coordinator_withdraws_its_candidates_quietly(caplog: pytest
     caplog.set_level(logging.INFO, "tenure")
     with tenure.local() as coordinator:
         elector = standing(coordinator, NAME, "a")
-    logs.flush()
+    logs.flush(30)
     assert "tenure.candidate" not in caplog.text
     elector.close()
 

@@ -35,7 +35,7 @@ def test_it(tenure_local, caplog):
 
 def test_next_test_gets_no_leftover_records(caplog):
     from tenure.runtime import logs
-    logs.flush()
+    logs.flush(30)
     assert not caplog.records
 """
 TASKS = """

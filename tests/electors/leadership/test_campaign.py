@@ -167,7 +167,7 @@ def test_latch_that_starts_during_an_outage_waits_for_its_end(
             election.coordinator.clock.advance(1)
     election.coordinator.clock.advance(1)
     election.seconds_until(lambda: latch.is_leader)
-    logs.flush()
+    logs.flush(30)
     assert "latch.retry" not in caplog.text
 
 
