@@ -1,6 +1,6 @@
 """Sample code for type checkers, which is never executed. Exactly the lines with ``type: ignore`` must be errors.
 
-mypy verifies this because it reports unused ignore comments. ``test_job_typing.py`` does the same with pyright.
+mypy verifies this because it reports unused ignore comments. ``test_typing.py`` does the same with pyright.
 """
 
 # mypy: allow-untyped-defs

@@ -22,7 +22,7 @@ from tenure.stores.rules import losses
 from tests.cluster.test_backup import run_json
 from tests.jobs.support_jobs import stepping
 from tests.jobs.support_lost_writes import ITEMS, LEASE_S, LOOPS, PLAIN, Shop, until
-from tests.jobs.test_job_outbox import move
+from tests.jobs.transactions.test_outbox import move
 from tests.stores.support_postgresql import DurablePostgres
 from tests.stores.support_redis import download_backup, follow, sentinel_url, watched
 from tests.stores.support_servers import Redis

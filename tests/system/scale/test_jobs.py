@@ -14,10 +14,10 @@ from tenure.jobs.storage import JobStorage
 from tenure.runtime.steps import without_loop
 from tenure.testing import FakeCoordinator
 from tests.integrations.test_billing import project, servers_of
-from tests.jobs import test_job_harm, test_jobs, test_sweep
+from tests.jobs import test_jobs, test_sweep
 from tests.jobs.admin import test_search
 from tests.jobs.test_sweep import CUSTOMERS, NIGHTS_KEPT, both_identities, nightly
-from tests.jobs.worker import test_queue
+from tests.jobs.worker import test_harm, test_queue
 from tests.jobs.worker.test_queue import counts, finished, no_polls, targets, waiting
 from tests.support import eventually
 from tests.support.postgres import running_postgres
@@ -29,7 +29,7 @@ pytestmark = pytest.mark.timeout(7200)
 
 
 def test_backlog_of_a_hundred_thousand_failing_runs(tmp_path: Path) -> None:
-    test_job_harm.test_failing_backlog_on_an_embedded_group_costs_no_lease_blocks_no_job_and_drains(tmp_path, 100_000)
+    test_harm.test_failing_backlog_on_an_embedded_group_costs_no_lease_blocks_no_job_and_drains(tmp_path, 100_000)
 
 
 def test_loop_over_a_hundred_thousand_items_needs_constant_memory(request: pytest.FixtureRequest) -> None:

@@ -27,12 +27,12 @@ from tenure.stores.runner import StoreLoop
 from tenure.testing import FakeCoordinator, JobDriver, eventually
 from tests.jobs.support_jobs import DAY, Killed, before_write, kill, states, stored
 from tests.jobs.support_transactions import POSTGRESQL, Shop, awaited
-from tests.jobs.test_job_transactions import PATIENCE_S, crediting, kinds
-from tests.jobs.test_job_transactions import fake as fake
-from tests.jobs.test_job_transactions import kind as kind
-from tests.jobs.test_job_transactions import server as server
-from tests.jobs.test_job_transactions import shop as shop
-from tests.jobs.test_job_transactions import store as store
+from tests.jobs.transactions.test_transactions import PATIENCE_S, crediting, kinds
+from tests.jobs.transactions.test_transactions import fake as fake
+from tests.jobs.transactions.test_transactions import kind as kind
+from tests.jobs.transactions.test_transactions import server as server
+from tests.jobs.transactions.test_transactions import shop as shop
+from tests.jobs.transactions.test_transactions import store as store
 from tests.support.losses import open_incident
 
 

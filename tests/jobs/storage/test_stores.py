@@ -1,4 +1,4 @@
-"""Tests jobs on servers that are full, reject logins or may lose writes. See ``test_lost_writes*.py`` for restores."""
+"""Tests jobs on servers that are full, reject logins or may lose writes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests the pure rules for incidents. See ``test_lost_writes.py`` for their effect on real runs."""
+"""Tests the pure rules for incidents. See ``tests/jobs/test_lost_writes.py`` for their effect on runs."""
 
 from __future__ import annotations
 
