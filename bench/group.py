@@ -101,14 +101,23 @@ class BenchGroup:
         return False
 
 
+def environ_for(checkout: Path | None) -> dict[str, str]:
+    """Return the extra variables that make a process import tenure from another checkout."""
+    return {"PYTHONPATH": str(checkout / "src")} if checkout else {}
+
+
 @contextmanager
-def running_group(size: int = 3, durability: str = "process") -> Iterator[BenchGroup]:
-    """Run a Raft group on free loopback ports, with its data in a temporary directory."""
+def running_group(size: int = 3, durability: str = "process", checkout: Path | None = None) -> Iterator[BenchGroup]:
+    """Run a Raft group on free loopback ports, with its data in a temporary directory.
+
+    With ``checkout``, the nodes run the version of tenure that is built there.
+    """
     with ExitStack() as stack:
         directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="tenure-bench-"))
         group = NodeGroup(Path(directory), size, ("--durability", durability, "--log-level", "info"))
         stack.callback(group.close)
         for node in group.nodes:
+            node.environ = environ_for(checkout)
             node.start()
         running = BenchGroup(group)
         running.leader()

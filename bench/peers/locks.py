@@ -11,10 +11,13 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import Any, NamedTuple
 
 import tenure
+import tenure.cluster
 
 WAIT_S = 60
 # The polling interval while waiting for a row lock, chosen to match the default of redis-py's Lock.
 ROW_POLL_S = 0.1
+# The shorter polling interval of ``redis/eager``.
+EAGER_POLL_S = 0.001
 ROW_TABLE = "CREATE TABLE locks (name text PRIMARY KEY, holder text NOT NULL, expires timestamptz NOT NULL)"
 ROW_ACQUIRE = """
     INSERT INTO locks VALUES (%s, %s, now() + make_interval(secs => %s))
@@ -54,8 +57,14 @@ def url(system: str, address: str) -> str:
     return urls.get(system.partition("/")[0], address)
 
 
+def connect(system: str, address: str) -> tenure.Coordinator:
+    """Connect tenure to a system. The address of a Raft group with TLS has the form ``HOST:PORT|CERT|KEY|CA``."""
+    address, *files = address.split("|")
+    return tenure.connect(url(system, address), tls=tenure.cluster.Tls(*files) if files else None)
+
+
 def _tenure(system: str, address: str, terms: Terms) -> Locks:
-    coordinator = tenure.connect(url(system, address))
+    coordinator = connect(system, address)
 
     def lock(name: str) -> tenure.Lease:
         lease = coordinator.acquire(name, lease_time=terms.lease_s, wait_time=WAIT_S, auto_extend=terms.renewed)
@@ -70,10 +79,11 @@ def _redis(system: str, address: str, terms: Terms) -> Locks:
 
     # WAIT only covers the writes of its own connection, so the durable variant must use a single connection.
     server: Any = redis.Redis.from_url(f"redis://{address}", single_connection_client=system == "redis-durable")
+    polling = {"sleep": EAGER_POLL_S} if system == "redis/eager" else {}
 
     @contextmanager
     def lock(name: str) -> Iterator[None]:
-        with server.lock(name, timeout=terms.lease_s, thread_local=False) as held:
+        with server.lock(name, timeout=terms.lease_s, thread_local=False, **polling) as held:
             if system == "redis-durable":
                 # The replica syncs before it acknowledges. WAITAOF guarantees the same, but often took a second.
                 server.wait(1, 0)
@@ -190,5 +200,6 @@ def locks_of(system: str, address: str, terms: Terms) -> Locks:
     """Connect to a system as one client, and return its lock factory."""
     others = {"redis": _redis, "durable": _redis, "postgresql": _advisory, "etcd": _etcd, "zookeeper": _zookeeper}
     others |= {"row": _row, "tooz": _tooz, "redbeat": _redbeat, "pysyncobj": _pysyncobj, "tuned": _pysyncobj}
+    others |= {"eager": _redis}
     client = system.replace("-", "/").rpartition("/")[2]
     return (_tenure if is_tenure(system) else others[client])(system, address, terms)

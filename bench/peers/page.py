@@ -1,17 +1,18 @@
-"""Generate the tables and plots of ``docs/performance.md``, replacing the text between its marker comments."""
+"""Generate the tables and plots of ``docs/performance.md`` and the README, between their marker comments."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from statistics import median
 from typing import Any
 
+from bench.peers.waits import KILLED
 from bench.report import ROOT
 
 PAGE = ROOT / "docs" / "performance.md"
 IMAGES = ROOT / "docs" / "images"
-BUSY_LOAD = 0.7
+README = ROOT / "README.md"
 # The limits of the servers without the Python client matter only to those who work on the Raft node.
 PRINTED_ONLY = ("servers",)
 
@@ -59,7 +60,7 @@ OTHERS = {
     "etcd/tenure": "tenure on etcd",
     "pysyncobj": "PySyncObj, defaults",
     "pysyncobj-tuned": "PySyncObj, tuned",
-    **{system: THREADS[system] for system in ("etcd", "zookeeper", "redis")},
+    **{system: THREADS[system] for system in ("etcd", "zookeeper", "redis", "redis-durable")},
     "postgresql/tooz": "tooz on PostgreSQL",
     "redis/tooz": "tooz on Redis",
     "etcd/tooz": "tooz on etcd",
@@ -67,6 +68,24 @@ OTHERS = {
 OTHERS_KILLED = {
     **OTHERS,
     "redis/redbeat": "RedBeat on Redis",
+}
+CONTENDERS = {
+    "tenure": OTHERS["tenure"],
+    **{system: THREADS[system] for system in ("etcd", "zookeeper")},
+    "redis": "redis-py, polling every 100 ms",
+    "redis/eager": "redis-py, polling every 1 ms",
+    "redis-durable": "Redis with a replica and fsync, polling every 100 ms",
+}
+ENCRYPTION = {"tenure": "without TLS", "tenure-tls": "with TLS"}
+# For each row of the README's table: its name, what expires after a kill, and whether a lock survives a server's loss.
+IN_README = {
+    "tenure": ("**tenure on Raft**", "lease", "yes"),
+    "pysyncobj": ("PySyncObj in memory, defaults", "lease", "yes"),
+    "pysyncobj-tuned": ("PySyncObj in memory, tuned", "lease", "yes"),
+    "etcd": ("etcd, its lock service", "lease", "yes"),
+    "zookeeper": ("ZooKeeper, with kazoo", "session", "yes"),
+    "redis": ("redis-py", "lease", "no"),
+    "redis-durable": ("redis-py, with a replica and `fsync`", "lease", "yes, if the replica is promoted"),
 }
 ROUND_TRIP_S = 0.001
 KILLS = 7
@@ -117,7 +136,12 @@ ON_OTHERS = (
     Group("release", "after a release", "waits", ("release",), OTHERS),
     Group("kill", "after `kill -9`", "waits", ("kill", "1"), OTHERS_KILLED),
 )
-GROUPS = (*NEAR, *DISTANT, *PYTHON, *THIN, *ON_OTHERS)
+CONTENDED = Group("contended", "4 processes", "contention", ("4",), CONTENDERS)
+TLS = (
+    Group("tls", "1 thread", "users", ("threads", "1"), ENCRYPTION),
+    Group("tls", "16 threads", "users", ("threads", "16"), ENCRYPTION),
+)
+GROUPS = (*NEAR, *DISTANT, *PYTHON, *THIN, *ON_OTHERS, CONTENDED, *TLS)
 PARTS = list(dict.fromkeys(group.part for group in GROUPS))
 
 
@@ -129,9 +153,9 @@ def middle(rounds: Sequence[Figures | None], name: str) -> float:
     return median(figures[name] for figures in rounds if figures)
 
 
-def ratio(ours: Sequence[Figures | None], theirs: Sequence[Figures | None]) -> str:
-    """Return tenure's speed relative to another system, as the median and range of the per-round ratios."""
-    found = [our["per_s"] / their["per_s"] for our, their in zip(ours, theirs, strict=True) if our and their]
+def ratio(ours: Sequence[Figures | None], theirs: Sequence[Figures | None], name: str = "per_s") -> str:
+    """Return a figure of tenure relative to another system's, as the median and range of the per-round ratios."""
+    found = [our[name] / their[name] for our, their in zip(ours, theirs, strict=True) if our and their and their[name]]
     if not found:
         return "?"
     digits = 2 if median(found) < 10 else 0
@@ -181,60 +205,126 @@ def store_ratios(groups: Sequence[Group], results: Results) -> str:
     return rows(["tenure's speedup, same server", *(group.title for group in groups)], body)
 
 
-def stores_section(results: Results, about: dict[str, str]) -> str:
-    """Return the PostgreSQL and Redis section. It describes its own environment, so it can be updated separately."""
-    busiest = max(
-        (each["proxy"] for group in DISTANT for rounds in results[group.key].values() for each in rounds if each),
-        default=0.0,
-    )
+def stores_section(results: Results) -> str:
+    distant = [each for group in DISTANT for rounds in results[group.key].values() for each in rounds if each]
+    busiest = max((each["proxy"] for each in distant), default=0.0)
     return "\n\n".join(
         [
             "On the loopback interface:",
             store_table(NEAR, results),
             store_ratios(NEAR[:2], results),
-            f"Through a proxy that adds a round trip of {ROUND_TRIP_S * 1000:g} ms. The measured round trip was "
-            f"{about['round trip']}, and the proxy used at most {busiest:.0%} of a core:",
+            f"Through a proxy that adds a round trip of {ROUND_TRIP_S * 1000:g} ms, and used at most {busiest:.0%} of "
+            "a core:",
             store_table(DISTANT, results),
             store_ratios(DISTANT[:2], results),
-            f"Measured in {about['rounds']} rounds at commit {about['commit']}, with {about['servers']}. The machine "
-            f"({about['machine']}) had a load of {about['load']}, and an fdatasync took {about['disk']}.",
         ]
     )
 
 
-def parts(results: Results, about: About) -> dict[str, str]:
-    """Return the generated sections by name, for the parts in ``about``."""
-    others = {part: found for part, found in about.items() if part != "stores"}
-    sections = other_sections(results, others) if others else {}
-    return {"stores": stores_section(results, about["stores"]), **sections} if "stores" in about else sections
+def others_section(results: Results) -> str:
+    return store_table(ON_OTHERS, results) + "\n\n" + store_ratios(ON_OTHERS[:3], results)
 
 
-def other_sections(results: Results, about: About) -> dict[str, str]:
-    facts: dict[str, dict[str, None]] = {}
-    for found in about.values():
-        for name in ("machine", "versions", "servers", "commit"):
-            facts.setdefault(name, {}).update(dict.fromkeys(found[name].split(", ")))
-    surroundings = [[name, "; ".join(filter(None, values))] for name, values in facts.items()]
-    runs = [[f"`{part}`", found["rounds"], found["load"], found["disk"]] for part, found in about.items()]
+def python_section(results: Results) -> str:
+    return "\n\n".join(table(group, results) for group in PYTHON)
+
+
+def servers_section(results: Results) -> str:
+    return "\n\n".join([*(table(group, results) for group in THIN), shares(results)])
+
+
+def contended_section(results: Results) -> str:
+    measured, body = results[CONTENDED.key], []
+    for system, name in CONTENDERS.items():
+        if any(rounds := measured.get(system, [])):
+            rates = [f"{middle(rounds, figure):,.0f}" for figure in ("per_s", "handovers_per_s")]
+            ratios = [ratio(measured["tenure"], rounds, figure) for figure in ("per_s", "handovers_per_s")]
+            wait = duration(middle(rounds, "longest_wait_us"))
+            body.append([name, *rates, wait, *(["", ""] if system == "tenure" else ratios)])
+    return rows(
+        [CONTENDED.title, "locks/s", "handovers/s", "longest wait", "speedup, locks", "speedup, handovers"], body
+    )
+
+
+def tls_section(results: Results) -> str:
+    body = []
+    for group in TLS:
+        plain, encrypted = (results[group.key][system] for system in ENCRYPTION)
+        for figure, name in (("per_s", "locks/s"), ("cpu_us", "the client's CPU time per lock, µs")):
+            cells = [f"{middle(rounds, figure):,.0f}" if any(rounds) else "" for rounds in (plain, encrypted)]
+            body.append([f"{group.title}, {name}", *cells, ratio(encrypted, plain, figure)])
+    return rows(["", *ENCRYPTION.values(), "ratio"], body)
+
+
+@dataclass(frozen=True)
+class Section:
+    """A generated section of the page. ``clients`` are the packages whose versions it reports."""
+
+    groups: Sequence[Group]
+    text: Callable[[Results], str]
+    clients: tuple[str, ...] = ()
+
+    @property
+    def parts(self) -> list[str]:
+        return list(dict.fromkeys(group.part for group in self.groups))
+
+
+CLIENTS = ("redis", "hiredis", "etcd3gw", "kazoo")
+SECTIONS = {
+    "stores": Section((*NEAR, *DISTANT), stores_section, ("redis", "hiredis", "psycopg")),
+    "python": Section(PYTHON, python_section, (*CLIENTS, "uvloop", "aetcd", "grpcio")),
+    "servers": Section(THIN, servers_section),
+    "others": Section(ON_OTHERS, others_section, (*CLIENTS, "psycopg", "tooz", "celery-redbeat")),
+    "contended": Section((CONTENDED,), contended_section, CLIENTS),
+    "tls": Section(TLS, tls_section),
+}
+
+
+def environment(runs: Sequence[dict[str, str]]) -> str:
+    """Describe where the parts of one section were measured, so that each section can be updated separately."""
+
+    def every(name: str, joint: str = " and ") -> str:
+        return joint.join(dict.fromkeys(each for run in runs for each in run.get(name, "").split(", ") if each))
+
+    text = f"Measured in {every('rounds')} rounds at commit {every('commit')}, with {every('versions', ', ')}."
+    if every("servers"):
+        text += f" The servers were {every('servers', ', ')}."
+    if every("round trip"):
+        text += f" The round trip through the proxy took {every('round trip')}."
+    load, disk_us = (max(float(run[name]) for run in runs) for name in ("load", "disk_us"))
+    return (
+        f"{text} The machine ({every('machine', ', ')}) had a load of up to {load:.1f} beforehand, and an fdatasync "
+        f"took up to {disk_us:.0f} µs."
+    )
+
+
+def sections(results: Results, about: About) -> dict[str, str]:
+    """Return the text of each section whose parts are all in ``about``."""
     return {
-        "load": busy(max(float(found["load"]) for found in about.values())),
-        "others": store_table(ON_OTHERS, results) + "\n\n" + store_ratios(ON_OTHERS[:3], results),
-        "python": "\n\n".join(table(group, results) for group in PYTHON),
-        "servers": "\n\n".join([*(table(group, results) for group in THIN), shares(results)]),
-        "surroundings": rows(["", ""], surroundings)
-        + "\n\n"
-        + rows(["part", "rounds", "initial load", "fdatasync of 4 KiB"], runs),
+        name: section.text(results) + "\n\n" + environment([about[part] for part in section.parts])
+        for name, section in SECTIONS.items()
+        if about.keys() >= set(section.parts)
     }
 
 
-def busy(load: float) -> str:
-    """Return a note on how busy the machine was during the measurements."""
-    if load < BUSY_LOAD:
-        return "The machine was otherwise idle."
-    return (
-        f"The load average was high when some parts began (load up to {load:.0f}). "
-        "It includes the benchmarks that ran just before them."
-    )
+def readme_table(page: str) -> str:
+    """Return the README's table. Its figures are copied from the text of the page, so that the two always agree."""
+
+    def cells(text: str) -> dict[str, list[str]]:
+        found = ([cell.strip() for cell in line.split("|")[1:-1]] for line in text.splitlines() if line.startswith("|"))
+        return {name: figures for name, *figures in found}
+
+    (by_default,) = cells(page)["`LeaderLatch` on a Raft group"]
+    measured, body = cells(page.partition("<!-- measured: others -->\n")[2].partition("\n\n")[0]), []
+    for system, (name, expiring, survives) in IN_README.items():
+        if OTHERS[system] in measured:
+            one_thread, many_threads, _, killed = measured[OTHERS[system]]
+            takeover = f"{killed} with a {KILLED.lease_s} s {expiring}"
+            if system == "tenure":
+                takeover = f"{by_default.partition(' (')[0]} by default; {takeover}"
+            body.append([name, takeover, one_thread, many_threads, survives])
+    head = ["Takeover after `kill -9`", "Locks/s, 1 thread", "Locks/s, 16 threads"]
+    return rows(["", *head, "A lock survives the loss of a server"], body)
 
 
 def shares(results: Results) -> str:
@@ -251,14 +341,15 @@ def fill(text: str, parts: dict[str, str]) -> str:
             continue
         before, mark, rest = text.partition(f"<!-- measured: {name} -->\n")
         _, end, after = rest.partition("\n<!-- end -->")
-        assert end, f"{PAGE} has no marker comments for {name}"
+        assert end, f"the marker comments for {name} are missing"
         text = before + mark + part + end + after
     return text
 
 
 def write(parts: dict[str, str], results: Results) -> None:
-    """Write the results into the page and draw its plots."""
+    """Write the sections into the page, draw their plots, and update the README's table."""
     PAGE.write_text(fill(PAGE.read_text(), parts))
+    README.write_text(fill(README.read_text(), {"locks": readme_table(PAGE.read_text())}))
     for section, groups in {"python": PYTHON, "stores": NEAR[:2]}.items():
         if section in parts:
             draw(f"performance-{section}.svg", groups, results)

@@ -25,7 +25,7 @@ from bench.peers import install, with_pysyncobj
 from bench.peers.locks import ROW_TABLE, url
 from tenure.stores import lookup
 from tenure.stores.connect import prepare
-from tenure.testing import eventually, free_ports
+from tenure.testing import NodeGroup, eventually, free_ports
 from tests.support.postgres import running_postgres
 
 Leader = Callable[[], str]
@@ -76,9 +76,19 @@ def ask(address: str, question: bytes) -> str:
 
 
 @contextmanager
-def tenure(directory: Path, durability: str) -> Iterator[Leader]:
-    with running_group(durability=durability) as group:
+def tenure(directory: Path, durability: str, checkout: Path | None = None) -> Iterator[Leader]:
+    with running_group(durability=durability, checkout=checkout) as group:
         yield group.leader
+
+
+@contextmanager
+def tenure_with_tls(directory: Path) -> Iterator[Leader]:
+    """Run a Raft group that uses TLS between its nodes and for its clients."""
+    from tests.support.certificates import HOST, Authority, options
+
+    tls = Authority(directory).issue("node", HOST)
+    with NodeGroup(directory, 3, ["--durability", "fsync", "--log-level", "info", *options(tls)], tls=tls) as group:
+        yield lambda: "|".join([group.leader().address, tls.cert, tls.key, tls.ca])
 
 
 @contextmanager
@@ -206,6 +216,7 @@ def zookeeper(directory: Path) -> Iterator[Leader]:
 SYSTEMS: dict[str, Callable[[Path], AbstractContextManager[Leader]]] = {
     "tenure": partial(tenure, durability="fsync"),
     "tenure-process": partial(tenure, durability="process"),
+    "tenure-tls": tenure_with_tls,
     **{system: partial(pysyncobj, system=system) for system in with_pysyncobj.SETTINGS},
     "redis": redis,
     "redis-durable": durable_redis,

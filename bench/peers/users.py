@@ -20,7 +20,7 @@ from typing import Any
 
 import tenure
 from bench.peers import install
-from bench.peers.locks import Terms, is_tenure, locks_of, url
+from bench.peers.locks import Terms, connect, is_tenure, locks_of
 
 LEASE_S = 60
 WARM_UP_S = 0.4
@@ -41,7 +41,7 @@ async def work_async() -> int:
 def blocking(system: str, address: str, callers: int) -> Callable[[int], int | None]:
     """Return a function that runs the work once under the lock with the given number."""
     if is_tenure(system):
-        coordinator = tenure.connect(url(system, address))
+        coordinator = connect(system, address)
 
         def run_with_lock(caller: int) -> int:
             with tenure.Lock(coordinator, f"{NAME}-{caller}"):
