@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from math import inf
 from typing import Any, NamedTuple
 
 from tenure.runtime.errors import CoordinationError
@@ -17,6 +18,8 @@ class Observations(NamedTuple):
     Attributes:
         unreached_since: for each peer to which the node is not connected.
         delay_ms: how much busy threads of the application delay the node.
+        group_down_since: since when no replica that responds has a leader.
+        warn_at: when the replica's present wait becomes a warning.
     """
 
     unreached_since: Mapping[str, float] = {}
@@ -24,6 +27,8 @@ class Observations(NamedTuple):
     leaderless_since: float | None = None
     delayed_since: float | None = None
     delay_ms: int = 0
+    group_down_since: float = inf
+    warn_at: float = inf
 
 
 @dataclass(frozen=True, slots=True)

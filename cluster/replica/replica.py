@@ -100,11 +100,11 @@ class Replica(NodeOwner):
         self._has_looked = processes.state.ready
         self._sees = b""
         self._found_no_group = False
-        self._is_group_down = False
+        self._group_down_since = processes.state.observations.group_down_since
         self._same_decision = Unchanged(env)
         self._no_group = Unchanged(env)
         self._waiting: CoordinationError | None = None
-        self._warn_at = inf
+        self._warn_at = processes.state.observations.warn_at
         self._voters_seen: int | None = None
         self._news = Wakeup(env)
         self._started = asyncio.Event()
@@ -172,7 +172,8 @@ class Replica(NodeOwner):
         while True:
             node = await self.running()
             self.storage.check_in_place()
-            if (observations := node.observations()) != self.processes.state.observations:
+            observations = node.observations()._replace(group_down_since=self._group_down_since, warn_at=self._warn_at)
+            if observations != self.processes.state.observations:
                 self.processes.publish(observations=observations)
             await sleep(self.env, LOOK_S)
 
@@ -370,7 +371,8 @@ class Replica(NodeOwner):
     async def _survey(self, more: Sequence[str] = ()) -> Survey:
         survey = await self._scout.look(self.report(), more, has_leader=self.view is not None)
         await self.running()
-        self._is_group_down = not survey.leader_for(self.meta.cluster_id) and forming.refusal(survey) is None
+        is_down = self.view is None and not survey.leader_for(self.meta.cluster_id) and forming.refusal(survey) is None
+        self._group_down_since = min(self._group_down_since, self.env.clock()) if is_down else inf
         return survey
 
     def _change_group(self, survey: Survey) -> bool:
@@ -396,14 +398,16 @@ class Replica(NodeOwner):
     def _wait(self, why: CoordinationError | None) -> None:
         """Record why the replica is waiting, and warn if the wait lasts, even if its details keep changing."""
         self._news.wake()
-        if str(why) != str(self._waiting):
+        if why is None:
+            self._waiting = None
+            self._warn_at = inf
+        elif str(why) != str(self._waiting):
             warn_at = self.env.clock() + (REPORT_WAITING_S if isinstance(why, Unavailable) else REPORT_MISTAKE_S)
-            is_same_wait = type(why) is type(self._waiting)
+            is_same_wait = self._waiting is None or type(why) is type(self._waiting)
             self._warn_at = min(self._warn_at, warn_at) if is_same_wait else warn_at
             self._waiting = why
-            if why is not None:
-                logger.info("replica.waiting node=%s reason=%s", self.address, why)
-        if why is not None and self.env.clock() >= self._warn_at:
+            logger.info("replica.waiting node=%s reason=%s", self.address, why)
+        if self.env.clock() >= self._warn_at:
             self._warn_at = inf
             logger.warning("replica.waiting node=%s reason=%s", self.address, why)
 
@@ -461,6 +465,7 @@ class Replica(NodeOwner):
         node.server.members_changed(view.members)
         if self.directory.is_managed:
             self._history.note(view.members, self.env.wall())
+        self._group_down_since = inf
         self._wait(None)
         if group.voters != self._voters_seen:
             self._voters_seen = group.voters
@@ -488,14 +493,12 @@ class Replica(NodeOwner):
 
     async def _become_ready(self) -> None:
         stored_id = self.meta.cluster_id if self.meta.voters and not self.config.ephemeral else None
-        leaderless = Unchanged(self.env)
         while True:
             await self.running()
             # The last voter may only start later in this rollout. Going on loses no data, because the disks last.
             awaits_stored_group = self.meta.cluster_id == stored_id and self.directory.mismatch() is None
             # Beside a group that may be working, going on would stop its next voter.
-            is_down = self._is_group_down and self.view is None
-            if leaderless.lasts(awaits_stored_group and is_down, self.config.replace_after_s):
+            if awaits_stored_group and self.env.clock() - self._group_down_since >= self.config.replace_after_s:
                 self.processes.publish(rollout_ready=True)
             problem = self.problem()
             if problem is None:

@@ -127,8 +127,7 @@ class Faults:
             machine.start()
 
     async def recycle(self, machine: Machine) -> None:
-        if machine.replica is not None:
-            await machine.recycle(self._rng.uniform(0.0, 1.5))
+        await machine.recycle(self._rng.uniform(0.0, 1.5))
 
     async def close_all_voters(self, machine: Machine) -> None:
         others = [self.inject(self.close, [voter]) for voter in self._world.voters()]

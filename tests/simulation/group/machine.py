@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from tests.simulation.group.world import World
 
 DRAIN_POLL_S = 0.05
+TAKEOVER_S = 20.0
 
 
 @dataclass
@@ -54,6 +55,7 @@ class Machine:
         self.host = world.host(name)
         self.replica: Replica | None = None
         self._booted = False
+        self._takeover: tuple[asyncio.Task[None], Processes] | None = None
         self.wipe()
 
     def __repr__(self) -> str:
@@ -83,6 +85,8 @@ class Machine:
 
     @property
     def is_rollout_ready(self) -> bool:
+        if self._takeover is not None:
+            return self._takeover[1].state.rollout_ready
         return self.replica is not None and self.replica.processes.state.rollout_ready
 
     @property
@@ -91,7 +95,7 @@ class Machine:
 
     @property
     def is_running(self) -> bool:
-        return self._booted
+        return self._booted or self._takeover is not None
 
     @property
     def is_closing(self) -> bool:
@@ -130,6 +134,9 @@ class Machine:
             self.replica = replica
 
     def crash(self, *, power: bool = False) -> None:
+        if self._takeover is not None:
+            self._takeover[0].cancel()
+            self._takeover = None
         if self._booted:
             self.world.note("power cut" if power else "crash", self)
         self.replica, self._booted = None, False
@@ -137,6 +144,11 @@ class Machine:
 
     async def close(self, work_s: float = 0.0) -> None:
         """Stop in an orderly way, after the application has worked for ``work_s`` more seconds."""
+        if self._takeover is not None:
+            await asyncio.wait([self._takeover[0]])
+        await self._close_process(work_s)
+
+    async def _close_process(self, work_s: float) -> None:
         replica = self.replica
         if replica is None or self.is_closing:
             return
@@ -155,17 +167,27 @@ class Machine:
         if self.replica is replica:
             task.result()
             self.world.note("closed", self)
-            self._booted = False
-            self.crash()
+            self.replica, self._booted = None, False
+            self.host.crash()
 
     async def recycle(self, work_s: float = 0.0) -> None:
-        """Let another process of the replica take over the node."""
-        assert self.replica is not None
+        """Let another process of the replica take over the node. A crash ends this, and ``close`` waits for it."""
+        if self.replica is None or self.is_closing or self._takeover is not None:
+            return
         processes = self.replica.processes
-        with patch.object(processes, "has_successor", return_value=True):
-            await self.close(work_s)
-        await self.world.sleep(0.05, 0.2)
-        self.start(processes)
+
+        async def take_over() -> None:
+            with patch.object(processes, "has_successor", return_value=True):
+                await self._close_process(work_s)
+            await self.world.sleep(0.05, 0.2)
+            self.start(processes)
+            await self.world.expect("the next process starts", lambda: self.replica, TAKEOVER_S)
+            self.world.note("recycled", self)
+            self._takeover = None
+
+        task = self.world.spawn(take_over())
+        self._takeover = task, processes
+        await asyncio.wait([task])
 
     def wipe(self) -> None:
         """Give the stopped machine an empty disk."""

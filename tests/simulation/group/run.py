@@ -12,11 +12,12 @@ from unittest.mock import patch
 from tenure.cluster.platform import machine
 from tests.simulation.cluster.group_settings import GroupSettings, applied_settings
 from tests.simulation.cluster.run import no_collection
-from tests.simulation.group import faults, forming, operations, planned, platform, recovery, succession
+from tests.simulation.group import faults, forming, operations, planned, platform, recovery, recycling, succession
 from tests.simulation.group.world import World
 
 PROFILES = {
     "platform": platform.random_operations,
+    "platform-recycled": recycling.random_operations,
     "planned": planned.planned_operations,
     "forming": forming.disorderly_start,
     "founding": forming.interrupted_start,
@@ -26,6 +27,7 @@ PROFILES = {
     "split-many": forming.as_if_many(forming.misleading_discovery),
     "faults": faults.random_faults,
     "replacement": operations.replacement,
+    "replacement-recycled": recycling.dead_voter,
     "false-alarm": operations.false_alarm,
     "rollout": operations.rollout,
     "scale-in": operations.scale_in,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.simulation.group import forming, mistakes, sequences
+from tests.simulation.group import forming, mistakes, recycling, sequences
 from tests.simulation.group.run import Sequence, play_sequence
 
 
@@ -29,9 +29,10 @@ from tests.simulation.group.run import Sequence, play_sequence
         sequences.leader_is_paused_while_only_a_spare_stays,
         sequences.release_crashes_beside_one_replica,
         sequences.ephemeral_workers_are_recycled_together,
-        sequences.voter_dies_while_workers_are_recycled,
-        sequences.voter_restarts_while_workers_are_recycled,
-        sequences.alarms_outlast_recycled_workers,
+        pytest.param(sequences.voter_dies_while_workers_are_recycled, marks=pytest.mark.shows("O31")),
+        pytest.param(sequences.voter_restarts_while_workers_are_recycled, marks=pytest.mark.shows("O31")),
+        pytest.param(sequences.alarms_outlast_recycled_workers, marks=pytest.mark.shows("O31")),
+        pytest.param(recycling.voter_waits_for_its_stopped_group, marks=pytest.mark.shows("O31")),
         sequences.resize_outlasts_new_addresses,
         sequences.idle_ephemeral_leader_is_recycled_with_busy_followers,
         sequences.only_a_recycling_ephemeral_spare_stays,
