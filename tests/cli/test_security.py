@@ -154,3 +154,8 @@ def test_credentials_can_come_from_environment(secured_group: SecuredGroup, monk
     monkeypatch.delenv("TENURE_TLS_KEY")
     with pytest.raises(UsageError, match="TENURE_TLS_KEY is not set"):
         connect()
+
+
+def test_revocation_on_a_store_is_shown_at_the_level_info(tmp_path: Path) -> None:
+    result = tenure(["revoke", "job", "--connect", "memory:", "--log-level", "info"], tmp_path)
+    assert "lease.revoke_requested name=job" in result.stderr

@@ -269,6 +269,7 @@ def replace_files(data: Path, copy: Path) -> None:
             path.replace(data / path.name)
 
 
+@pytest.mark.shows("O32")
 @pytest.mark.parametrize("restore", [replace_directory, replace_files])
 def test_replaced_data_stops_the_node_in_every_process(site: Site, restore: Callable[[Path, Path], None]) -> None:
     """Neither the deleted journal nor the old copy may confirm a write."""

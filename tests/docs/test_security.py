@@ -5,9 +5,13 @@ from __future__ import annotations
 import stat
 from pathlib import Path
 
-from tenure.cluster.net.secrets import parse_secrets
+import pytest
+
+from tenure.cluster.net.secrets import SECRET_MIN_BYTES, parse_secrets
+from tenure.cluster.protocol import limits
 from tests.docs.markdown import examples, typed
 from tests.docs.support_terminals import Reader, needs
+from tests.support.project_files import read
 
 
 def check_files(tmp_path: Path) -> None:
@@ -18,6 +22,19 @@ def check_files(tmp_path: Path) -> None:
         name: parse_secrets((tmp_path / f"{name}.secrets").read_bytes(), name) for name in ("client", "operator")
     }
     assert [secrets["operator"].named(role) for role in ("peer", "client", "admin")] == [False, True, True]
+
+
+@pytest.mark.quick
+def test_documented_limits_are_the_real_ones() -> None:
+    page = read("docs/security.md")
+    for text in (
+        f"at least {SECRET_MIN_BYTES} bytes",
+        f"{limits.CONNECTIONS_MAX:,} client connections",
+        f"{limits.WAITERS_MAX:,} waiting requests",
+        f"{limits.SESSIONS_SERVED_MAX:,} sessions ({limits.SESSIONS_PER_CONNECTION_MAX:,} per connection)",
+        f"{limits.OUTPUT_BUFFER_MAX_BYTES >> 20} MiB of unread replies",
+    ):
+        assert text in page
 
 
 def test_documented_secrets_and_certificates_work(tmp_path: Path) -> None:

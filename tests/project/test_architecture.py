@@ -16,6 +16,7 @@ from tests.support.project_files import (
     imports,
     module_of,
     nodes,
+    read,
 )
 
 pytestmark = pytest.mark.quick
@@ -145,6 +146,11 @@ def test_compiled_code_uses_no_clock_io_logging_or_pickle() -> None:
         if module.split(".")[0] in forbidden or module.startswith(("posix", "libc.time"))
     ]
     assert not wrong, wrong
+
+
+def test_product_imports_no_module_that_unpickles() -> None:
+    pattern = re.compile(r"^\s*(import|from) .*\b(pickle|marshal|shelve)\b", re.MULTILINE)
+    assert not [name for name in files(*PRODUCT) if pattern.search(read(name))]
 
 
 def test_macs_are_computed_in_one_module_and_compared_in_constant_time() -> None:

@@ -71,8 +71,11 @@ def test_new_sqlite_files_are_private_and_existing_ones_keep_their_mode(tmp_path
 
 
 @pytest.mark.shows("O30")
-def test_forced_revocation_is_logged(caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.parametrize(("force", "level"), [(True, "WARNING"), (False, "INFO")])
+def test_revocation_is_logged(force: bool, level: str, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO", "tenure")
     with tenure.connect("memory:") as coordinator:
-        coordinator.revoke("job", force=True)
+        coordinator.revoke("job", force=force)
     logs.flush(30)
-    assert "lease.revoke_requested name=job slot=None token=None force=True" in caplog.text
+    event = f"lease.revoke_requested name=job slot=None token=None force={force}"
+    assert [record.levelname for record in caplog.records if event in record.getMessage()] == [level]

@@ -6,6 +6,9 @@ from datetime import datetime, timedelta, timezone
 from pathlib import Path
 
 import trustme
+from cryptography import x509
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.serialization import Encoding
 
 from tenure.cluster.net.tls import Tls
 
@@ -22,17 +25,45 @@ class Authority:
         self.ca = directory / f"{name}-ca.pem"
         self._authority.cert_pem.write_to_path(self.ca)
 
-    def issue(self, name: str, *hosts: str, ends_in: timedelta = timedelta(days=90), ca: Path | None = None) -> Tls:
+    def issue(
+        self,
+        name: str,
+        *hosts: str,
+        ends_in: timedelta = timedelta(days=90),
+        ca: Path | None = None,
+        common_name: str | None = None,
+    ) -> Tls:
         """Issue a certificate for ``hosts``, or a client certificate if there are none. ``ca`` is the CA to trust."""
         now = datetime.now(timezone.utc)
         leaf = self._authority.issue_cert(
-            *(hosts or (f"{name}.client.invalid",)), not_before=now - timedelta(days=2), not_after=now + ends_in
+            *(hosts or (f"{name}.client.invalid",)),
+            common_name=common_name,
+            not_before=now - timedelta(days=2),
+            not_after=now + ends_in,
         )
         cert, key = self._directory / f"{self._name}-{name}.pem", self._directory / f"{self._name}-{name}.key"
         for number, blob in enumerate(leaf.cert_chain_pems):
             blob.write_to_path(cert, append=number > 0)
         leaf.private_key_pem.write_to_path(key)
         return Tls(str(cert), str(key), str(ca or self.ca))
+
+    def restrict(self, files: Tls, usage: x509.ObjectIdentifier) -> Tls:
+        """Sign a certificate again, for only one extended key usage."""
+        old = x509.load_pem_x509_certificate(Path(files.cert).read_bytes())
+        builder = x509.CertificateBuilder(
+            old.issuer,
+            old.subject,
+            old.public_key(),
+            old.serial_number,
+            old.not_valid_before_utc,
+            old.not_valid_after_utc,
+        )
+        for each in old.extensions:
+            is_usage = isinstance(each.value, x509.ExtendedKeyUsage)
+            builder = builder.add_extension(x509.ExtendedKeyUsage([usage]) if is_usage else each.value, each.critical)
+        new = builder.sign(self._authority._private_key, SHA256())
+        Path(files.cert).write_bytes(new.public_bytes(Encoding.PEM))
+        return files
 
 
 def options(tls: Tls) -> list[str]:

@@ -33,7 +33,7 @@ sys.stdin.readline()
 
 
 @pytest.mark.campaign
-@pytest.mark.shows("N36")
+@pytest.mark.shows("N36", "O33")
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
 def test_fifty_replicas_form_one_group(tmp_path: Path, tls: bool) -> None:

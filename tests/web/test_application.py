@@ -181,12 +181,13 @@ def test_web_command_prints_its_url_and_logs_wrong_passwords(tmp_path: Path) -> 
         with httpx.Client(base_url=f"http://{address}") as client:
             assert [client.get("/", auth=auth).status_code for auth in (None, VIEWER)] == [401, 200]
             for number in range(12):
-                assert client.get("/", auth=("admin", f"hunter{number}")).status_code == 401
+                assert client.get("/", auth=(VIEWER[0], f"hunter{number}")).status_code == 401
+            assert client.get("/", auth=VIEWER).status_code == 200, "the account is not locked"
     finally:
         process.terminate()
         _, log = process.communicate(timeout=30)
     logged = [line.partition("web.login_failed ")[2] for line in log.splitlines() if "web.login_failed" in line]
-    assert logged == [f"user=admin address=127.0.0.1 total={total}" for total in (1, 10)]
+    assert logged == [f"user=viewer address=127.0.0.1 total={total}" for total in (1, 10)]
     assert "hunter" not in log
 
 

@@ -10,12 +10,16 @@ from typing import Any
 import pytest
 
 import tenure
+from tenure._connect_raft import raft_of
+from tenure.cluster.client.operations import Operation, nothing
+from tenure.cluster.protocol.codes import Op
 from tests.support.certificates import HOST, Authority
 from tests.support.nodes import free_ports
 
 pytestmark = pytest.mark.quick
 
 SECRETS = {"peer": "the secret of the nodes", "client": "the secret of clients", "admin": "the secret of operators"}
+RECOVER = (int(Op.RECOVER), 1_000, True, b"", False)
 
 
 @pytest.mark.shows("O28")
@@ -36,7 +40,13 @@ def test_join_and_connect_with_role_secrets_and_tls(tmp_path: Path) -> None:
         with pytest.raises(tenure.UsageError, match="admin"):
             other.revoke("job")
         assert operator.revoke("job") == 1
-        changes: list[Callable[[], object]] = [other.transfer_leadership, lambda: other.members.remove(address)]
+        backend = raft_of(other)
+        changes: list[Callable[[], object]] = [
+            other.transfer_leadership,
+            lambda: other.members.remove(address),
+            lambda: backend.run(backend.request(Operation("leave", (int(Op.LEAVE),), nothing), 30.0)),
+            lambda: backend.run(backend.request(Operation("recover", RECOVER, nothing), 30.0)),
+        ]
         for change in changes:
             with pytest.raises(tenure.UsageError, match="admin"):
                 change()
@@ -53,6 +63,21 @@ def test_join_and_connect_with_role_secrets_and_tls(tmp_path: Path) -> None:
             await tenure.aio.connect(address, timeout=0.3, **as_client)
 
     asyncio.run(refused())
+
+
+@pytest.mark.shows("O28")
+@pytest.mark.parametrize("secret", [None, "one secret for all roles"])
+def test_without_a_secret_for_each_role_a_client_certificate_can_be_an_admin(
+    tmp_path: Path, secret: str | None
+) -> None:
+    authority = Authority(tmp_path)
+    address = f"{HOST}:{free_ports(1)[0]}"
+    with (
+        tenure.join(address, single=True, ephemeral=True, secret=secret, tls=authority.issue("node", HOST)) as own,
+        tenure.connect(address, secret=secret, tls=authority.issue("client"), role="admin") as other,
+    ):
+        assert own.acquire("job") is not None
+        assert other.revoke("job", force=True) == 1
 
 
 @pytest.mark.parametrize(("named", "missing"), [("client", "peer"), ("peer", "client")])

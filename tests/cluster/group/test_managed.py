@@ -153,7 +153,8 @@ def test_spares_that_start_first_form_no_second_group(fleet: Fleet) -> None:
     assert {replica.status().cluster_id for replica in fleet.running.values()} == {cluster_id}
 
 
-def test_resize_adds_and_removes_voters(fleet: Fleet) -> None:
+def test_resize_adds_and_removes_voters(fleet: Fleet, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO", "tenure")
     addresses = fleet.form(5)
     admin = fleet.connect(role="admin")
     admin.members.resize(5)
@@ -161,6 +162,7 @@ def test_resize_adds_and_removes_voters(fleet: Fleet) -> None:
     admin.members.resize(3)
     eventually(lambda: [each.role for each in admin.members.list()].count("spare") == 2, WITHIN_S)
     assert (len(fleet.voters()), admin.status().voters) == (3, 3)
+    assert "group.resized voters=5 by=" in caplog.text
     for voters in (1, 4, 9, "5"):
         with pytest.raises(tenure.UsageError, match="3, 5 or 7"):
             admin.members.resize(voters)  # type: ignore[arg-type]

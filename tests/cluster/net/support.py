@@ -19,6 +19,7 @@ from tenure.cluster.platform.ports import Connection, Hello, Welcome
 from tenure.cluster.protocol.codec import frame
 from tenure.runtime.address import Address
 from tenure.runtime.env import new_loop
+from tests.support.certificates import HOST
 from tests.support.nodes import free_ports
 
 SECRET = b"a long random secret"
@@ -147,6 +148,15 @@ async def formed(nodes: list[Node]) -> None:
 
 def client(name: str = "tester:1", cluster_id: bytes = b"") -> Hello:
     return Hello("client", name, b"k" * 16, cluster_id)
+
+
+def shake_hands(dialer: Credentials, acceptor: Credentials, host: str = HOST) -> None:
+    near, far = dialer.dialing(host), acceptor.accepting()
+    near.begin()
+    while not far.done:
+        far.receive(near.outgoing())
+        if reply := far.outgoing():
+            near.receive(reply)
 
 
 class Raw:

@@ -14,7 +14,7 @@ import trustme
 import tenure
 from tenure.cluster.net.tls import Credentials, Tls
 from tenure.cluster.platform.env import RealEnv
-from tests.cluster.net.support import run
+from tests.cluster.net.support import run, shake_hands
 from tests.cluster.support_metrics import MeteredGroup
 from tests.health.support import await_problems
 from tests.support import eventually
@@ -36,15 +36,6 @@ def mount(directory: Path, files: Tls) -> Tls:
     (directory / "..new").symlink_to(version.name)
     os.replace(directory / "..new", directory / "..data")
     return Tls(*(str(directory / name) for name in NAMES))
-
-
-def shake_hands(dialer: Credentials, acceptor: Credentials) -> None:
-    near, far = dialer.dialing(HOST), acceptor.accepting()
-    near.begin()
-    while not far.done:
-        far.receive(near.outgoing())
-        if reply := far.outgoing():
-            near.receive(reply)
 
 
 @pytest.fixture

@@ -77,6 +77,25 @@ def test_role_without_secret_is_disabled(caplog: pytest.LogCaptureFixture) -> No
     assert "code=role-closed" in caplog.text
 
 
+@pytest.mark.shows("O30")
+def test_repeated_refusal_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
+    def levels() -> list[str]:
+        refusals = [each for each in caplog.records if "handshake.refused" in each.getMessage()]
+        return [each.levelname for each in refusals if each.name == "tenure.cluster.net.node_network"]
+
+    async def work(env: RealEnv) -> None:
+        (node,) = await mesh(env, 1, secret=SECRETS)
+        for _ in range(3):
+            with pytest.raises(AuthenticationError):
+                await open_client(env, Address.parse(node.address), ADMIN, [b"a wrong guess at the secret"], 8.0)
+        await until(lambda: len(levels()) == 3, "the node has seen every attempt")
+        await node.stop()
+
+    with caplog.at_level(logging.DEBUG):
+        run(work)
+    assert levels() == ["WARNING", "DEBUG", "DEBUG"]
+
+
 def test_one_secret_serves_every_role() -> None:
     secrets = Secrets.of("one for all of them")
     assert {secrets.of_role(role) for role in ROLES} == {(b"one for all of them",)}

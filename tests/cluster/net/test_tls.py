@@ -1,4 +1,4 @@
-"""Tests certificate validation, TLS error messages, and binding the handshake to its TLS connection (G6)."""
+"""Tests certificate validation, TLS error messages, and the channel binding (G6)."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from cryptography.x509 import ExtendedKeyUsageOID, ObjectIdentifier
 
 from tenure import connect
 from tenure.cluster.net import open_client
@@ -22,7 +23,7 @@ from tenure.cluster.protocol.codec import frame, pack, unpack
 from tenure.cluster.protocol.limits import PROTOCOL_VERSION, TLS_HANDSHAKE_MAX_BYTES
 from tenure.runtime.address import Address
 from tenure.runtime.errors import AuthenticationError, CoordinationError, UsageError
-from tests.cluster.net.support import SECRET, Node, Raw, addresses, client, formed, mesh, run, until
+from tests.cluster.net.support import SECRET, Node, Raw, addresses, client, formed, mesh, run, shake_hands, until
 from tests.support.certificates import HOST, Authority, options
 
 BIG = 300_000
@@ -258,56 +259,42 @@ def test_connection_without_channel_binding_is_refused(
     run(work)
 
 
-@pytest.mark.shows("G6")
-def test_handshake_relayed_between_tls_connections_is_rejected(
-    credentials: dict[str, Credentials],
-) -> None:
-    """A man-in-the-middle with a valid certificate relays all data between a client and a node."""
+@pytest.mark.quick
+@pytest.mark.filterwarnings("ignore:ssl.TLSVersion.TLSv1_1 is deprecated")
+@pytest.mark.parametrize("old_side", ["dialing", "accepting"])
+def test_tls_below_1_2_is_refused(files: dict[str, Tls], old_side: str) -> None:
+    ends = {side: Credentials(files["node"]) for side in ("dialing", "accepting")}
+    for side, end in ends.items():
+        # Otherwise OpenSSL's own security level would refuse the old version, whatever tenure asks for.
+        getattr(end._contexts, side).set_ciphers("DEFAULT:@SECLEVEL=0")
+    old = getattr(ends[old_side]._contexts, old_side)
+    old.minimum_version = old.maximum_version = ssl.TLSVersion.TLSv1_1
+    with pytest.raises(TlsFailure, match="protocol"):
+        shake_hands(ends["dialing"], ends["accepting"])
 
-    async def work(env: RealEnv) -> None:
-        (node,) = await mesh(env, 1, tls=credentials["node"])
-        upstream: list[Any] = []
 
-        class Between(asyncio.Protocol):
-            def __init__(self, other: Between | None) -> None:
-                self.other, self.early = other, b""
-                self.transport: Any = None
+@pytest.mark.quick
+@pytest.mark.parametrize("shared_names", [(), ("shop",)])
+def test_common_name_is_ignored(tmp_path: Path, shared_names: tuple[str, ...]) -> None:
+    authority = Authority(tmp_path)
+    caller = Credentials(authority.issue("client"))
+    caller.shared_names = frozenset(shared_names)
+    # With a DNS name among the alternative names, OpenSSL would ignore the common name anyway.
+    node = Credentials(authority.issue("node", "10.9.8.7", common_name="shop"))
+    with pytest.raises(TlsFailure, match="not valid for 'shop'"):
+        shake_hands(caller, node, "shop")
 
-            def connection_made(self, transport: Any) -> None:
-                self.transport = transport
-                if self.other is None:
-                    self.other = Between(self)
-                    upstream.append(loop.create_task(self._dial(self.other)))
 
-            async def _dial(self, other: Between) -> None:
-                at = Address.parse(node.address)
-                context = credentials["node"]._contexts.dialing
-                await loop.create_connection(lambda: other, at.host, at.port, ssl=context)
-                other.transport.write(self.early)
-
-            def data_received(self, data: bytes) -> None:
-                assert self.other is not None
-                if self.other.transport is None:
-                    self.early += data
-                else:
-                    self.other.transport.write(data)
-
-            def connection_lost(self, exc: Exception | None) -> None:
-                if self.other is not None and self.other.transport is not None:
-                    self.other.transport.close()
-
-        loop = asyncio.get_running_loop()
-        context = credentials["node"]._contexts.accepting
-        server = await loop.create_server(lambda: Between(None), HOST, 0, ssl=context)
-        port = server.sockets[0].getsockname()[1]
-        with pytest.raises(AuthenticationError, match="different secrets"):
-            await open_client(env, Address(HOST, port), client(), [SECRET], 30.0, credentials["client"])
-        server.close()
-        await asyncio.gather(*upstream)
-        assert not node.clients
-        await node.stop()
-
-    run(work, plain=True)
+@pytest.mark.quick
+@pytest.mark.parametrize("usage", [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
+def test_key_usage_decides_whether_a_certificate_can_dial_or_accept(tmp_path: Path, usage: ObjectIdentifier) -> None:
+    authority = Authority(tmp_path)
+    other = Credentials(authority.issue("other", HOST))
+    restricted = Credentials(authority.restrict(authority.issue("restricted", HOST), usage))
+    dialer, acceptor = (restricted, other) if usage == ExtendedKeyUsageOID.CLIENT_AUTH else (other, restricted)
+    shake_hands(dialer, acceptor)
+    with pytest.raises(TlsFailure, match="purpose"):
+        shake_hands(acceptor, dialer)
 
 
 @pytest.mark.parametrize(

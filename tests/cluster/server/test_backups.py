@@ -56,7 +56,8 @@ def with_node(role: str) -> tuple[Coordinator, LocalNode]:
 
 
 @pytest.mark.parametrize("any_node", [False, True])
-def test_multi_chunk_backup_arrives_complete(any_node: bool) -> None:
+def test_multi_chunk_backup_arrives_complete(any_node: bool, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO", "tenure")
     coordinator, _ = with_node("admin")
     with coordinator:
         text = {"text": "x" * (METADATA_MAX_BYTES - 50)}
@@ -68,6 +69,7 @@ def test_multi_chunk_backup_arrives_complete(any_node: bool) -> None:
         backup = decode(data, "backup")
         assert (backup.node_id, backup.members) == ("local", ("local",))
         assert describe(backup, len(data))["leases"] == count
+        eventually(lambda: f"backup.made bytes={len(data)}" in caplog.text, 30)
         coordinator.close(limit=0.001)
 
 

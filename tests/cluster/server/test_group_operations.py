@@ -49,13 +49,16 @@ def answers_of(log: Log, *operation: Any, role: str = "admin") -> list[Any]:
     return found
 
 
-def test_operations_reach_log_with_normalized_address() -> None:
+def test_operations_reach_log_with_normalized_address(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO", "tenure")
     log = Log()
     assert answers_of(log, Op.MEMBER_ADD, " h:1", ID) == [Status.OK]
     assert answers_of(log, Op.MEMBER_REMOVE, "[::1]:7", ID) == [Status.OK]
     assert answers_of(log, Op.TRANSFER, "h:2") == [Status.OK]
     assert answers_of(log, Op.TRANSFER, "") == [Status.OK]
     assert log.asked == [(True, "h:1", ID), (False, "[::1]:7", ID), ("h:2",), (None,)]
+    assert caplog.text.count("cluster.change_requested") == len(log.asked)
+    assert "cluster.change_requested operation=MEMBER_ADD member=h:1 by=someone" in caplog.text
 
 
 @pytest.mark.parametrize("role", ["client", "peer"])

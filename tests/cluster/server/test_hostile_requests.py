@@ -311,8 +311,9 @@ def test_incomplete_frames_are_bounded_across_all_clients() -> None:
 
 
 @pytest.mark.shows("G5")
-def test_wait_queues_are_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tenure.cluster.server.waiting.wait_handler.WAITERS_MAX_BYTES", 100_000)
+@pytest.mark.parametrize(("limit", "value"), [("WAITERS_MAX", 20), ("WAITERS_MAX_BYTES", 100_000)])
+def test_wait_queues_are_bounded(monkeypatch: pytest.MonkeyPatch, limit: str, value: int) -> None:
+    monkeypatch.setattr(f"tenure.cluster.server.waiting.wait_handler.{limit}", value)
 
     async def work(node: LocalNode) -> None:
         holder, crowd = await RawClient().open(node, b"h" * 16), await RawClient().open(node, b"c" * 16)
@@ -321,7 +322,7 @@ def test_wait_queues_are_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch) -> No
         numbers = crowd.send(*waits)
         await turns()
         refused = [crowd.answers[number] for number in numbers if number in crowd.answers]
-        assert refused == [[int(Status.OVERLOADED), "WAITERS_MAX_BYTES"]] * len(refused)
+        assert refused == [[int(Status.OVERLOADED), limit]] * len(refused)
         assert len(refused) == 30 - node.server.waits.queues.count > 0
         assert (await crowd.ask([int(Op.PING)])) == [int(Status.OK)]
         crowd.connection.close()

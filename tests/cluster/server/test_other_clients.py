@@ -105,6 +105,21 @@ def test_only_owner_can_renew_session(use: str) -> None:
     run_on_node(scenario)
 
 
+def test_token_lets_another_client_write_a_record_but_not_end_or_extend_the_lease() -> None:
+    async def scenario(node: LocalNode) -> None:
+        holder, other = await Client(node, HOLDER).open(), await Client(node, OTHER).open()
+        token = (await holder.answer(holder.acquire(HOLDER)))[1]
+        for operation in ([Op.EXTEND, OTHER, NAME, token, 60_000], [Op.RELEASE, OTHER, NAME, token, 1]):
+            assert (await other.answer(other.ask(operation)))[0] == Status.NOT_HELD
+        await other.answer(other.ask([Op.ABANDON, OTHER, NAME]))
+        assert (await holder.answer(holder.ask([Op.CHECK, HOLDER, NAME, token])))[0] == Status.OK
+        for shown, status in ((token + 1, Status.FENCED), (token, Status.OK)):
+            write = [Op.RECORD_PUT, b"%016d" % status, b"key", b"value", NAME, shown, None, None]
+            assert (await other.answer(other.ask(write)))[0] == status
+
+    run_on_node(scenario)
+
+
 @pytest.mark.parametrize("place", range(3))
 def test_revoking_token_spares_next_holder_in_same_batch(place: int) -> None:
     async def scenario(node: LocalNode) -> None:

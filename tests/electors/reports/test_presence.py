@@ -314,7 +314,11 @@ def test_a_step_down_that_cannot_work_is_refused(fleet: Fleet) -> None:
 
 
 @pytest.mark.quick
-def test_a_holder_without_a_latch_can_be_asked_to_step_down(tenure_fake: FakeCoordinator) -> None:
+def test_a_holder_without_a_latch_can_be_asked_to_step_down(
+    tenure_fake: FakeCoordinator, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO", "tenure")
+
     async def main() -> None:
         asked: asyncio.Future[tuple[int, float]] = asyncio.get_running_loop().create_future()
         options = tenure.ElectionOptions()
@@ -329,6 +333,7 @@ def test_a_holder_without_a_latch_can_be_asked_to_step_down(tenure_fake: FakeCoo
         await request_step_down(tenure_fake.aio, "a", aside_s=7)
         tenure_fake.clock.advance(reporter.STEP_DOWN_POLL_S)
         assert await asked == (lease.token, 7)
+        eventually(lambda: f"election.step_down name=a token={lease.token}" in caplog.text, WITHIN_S)
         holder.ended(lease, Outcome.COMPLETED)
         await lease.release()
 

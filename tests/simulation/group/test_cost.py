@@ -117,6 +117,7 @@ def test_cost_of_forming_grows_in_proportion(few: int, many: int) -> None:
     assert handshakes(many)[0] / many <= GROWTH_MAX * handshakes(few)[0] / few
 
 
+@pytest.mark.shows("O33")
 @pytest.mark.parametrize("count", [12, ASK_ALL_UP_TO + 4])
 def test_replicas_need_few_handshakes(count: int) -> None:
     """With TLS, a handshake takes about 10 ms of CPU time, which is more than all else in a second of idling."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import pytest
 
 from tests.simulation.group.run import PROFILES, play
@@ -30,6 +32,14 @@ def test_each_profile(profile: str) -> None:
 @pytest.mark.parametrize("profile", PROFILES)
 def test_new_seeds(profile: str) -> None:
     run_seeds("group", profile, seeds(6 * seed_factor()))
+
+
+@pytest.mark.shows("G6")
+def test_pysyncobj_unpickles_nothing() -> None:
+    """On its own, pysyncobj unpickles messages, log entries and snapshots."""
+    with patch("pickle.loads") as loads, patch("pickle.load") as load:
+        play("reboot", 0)
+    assert not loads.mock_calls + load.mock_calls
 
 
 def test_a_seed_always_gives_the_same_run() -> None:
