@@ -89,3 +89,12 @@ def test_release_wakes_a_waiting_candidate(pair: CoordinatorPair, name: str, mon
             eventually(lambda: sleeps.call_count >= 2, TIMEOUT_S)
             pair.other.state(name)
         assert waiting.result() == 0
+
+
+@pytest.mark.shows("O28")
+def test_candidates_of_another_client_end_no_lease(pair: CoordinatorPair, name: str) -> None:
+    with standing(pair.one, name, "a") as holder, holder.leading(name) as lease:
+        with standing(pair.other, name, "a"), standing(pair.other, name, "better", rank=-1) as better:
+            assert better.elect(name).winner == "better"
+            assert better.run_if_leader(name, int) is None
+        assert pair.other.state(name, consistent=True).leader.token == lease.token  # type: ignore[union-attr]
