@@ -12,7 +12,7 @@ import pytest
 import trustme
 
 import tenure
-from tenure.cluster.net.tls import Credentials, Tls
+from tenure.cluster.net.tls import Credentials, Tls, TlsFailure
 from tenure.cluster.platform.env import RealEnv
 from tests.cluster.net.support import run, shake_hands
 from tests.cluster.support_metrics import MeteredGroup
@@ -100,6 +100,22 @@ def test_incomplete_renewal_does_no_harm(fault: str, tmp_path: Path, caplog: pyt
     assert caplog.text.count("tls.reload_failed") == 1
     mount(tmp_path / "node", after)
     shake_hands(Credentials(after), node)
+
+
+@pytest.mark.quick
+@pytest.mark.usefixtures("no_delay")
+def test_authority_is_replaced_in_three_steps(tmp_path: Path) -> None:
+    old, new, both = Authority(tmp_path, "old"), Authority(tmp_path, "new"), tmp_path / "both.pem"
+    both.write_bytes(old.ca.read_bytes() + new.ca.read_bytes())
+    leaked = old.issue("leaked", HOST, ca=both)
+    nodes = {name: Credentials(mount(tmp_path / name, old.issue(name, HOST))) for name in "ab"}
+    for authority, trusted in ((old, both), (new, both), (new, new.ca)):
+        for name in nodes:
+            mount(tmp_path / name, authority.issue(name, HOST, ca=trusted))
+            shake_hands(nodes["a"], nodes["b"])
+            shake_hands(nodes["b"], nodes["a"])
+    with pytest.raises(TlsFailure, match="certificate was rejected"):
+        shake_hands(Credentials(leaked), nodes["a"])
 
 
 @pytest.mark.quick

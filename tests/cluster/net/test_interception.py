@@ -102,7 +102,8 @@ async def intercept(env: RealEnv, tls: Credentials | None) -> tuple[bytes, list[
     received: list[bytes] = []
     async with relay_to(node) as relay:
         connection, _ = await open_client(env, relay.address, client(), [SECRET], 30.0, tls)
-        connection.on_data = connection.on_closed = lambda data: None
+        connection.on_data = lambda data: None
+        connection.on_closed = lambda reason: None
         await until(lambda: node.clients, "the node accepts the client")
         node.clients[0].on_data = received.append
         connection.write(PRIVATE)

@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cryptography.x509 import ExtendedKeyUsageOID, ObjectIdentifier
+from cryptography.x509 import ObjectIdentifier
+from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from tenure import connect
 from tenure.cluster.net import open_client
