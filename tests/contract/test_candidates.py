@@ -97,4 +97,4 @@ def test_candidates_of_another_client_end_no_lease(pair: CoordinatorPair, name: 
         with standing(pair.other, name, "a"), standing(pair.other, name, "better", rank=-1) as better:
             assert better.elect(name).winner == "better"
             assert better.run_if_leader(name, int) is None
-        assert pair.other.state(name, consistent=True).leader.token == lease.token  # type: ignore[union-attr]
+        assert pair.other.state(name, consistent=True).leader.token == lease.token
