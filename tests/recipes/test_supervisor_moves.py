@@ -14,8 +14,8 @@ import pytest
 import tenure
 from tenure.health.elections import check_elections
 from tenure.recipes.supervision import service
-from tenure.recipes.supervision.membership import FAILING_KEYS_MAX
 from tenure.recipes.supervision.placement import LISTED_AT_REST, Survey
+from tenure.recipes.supervision.process_list import FAILING_KEYS_MAX
 from tests.simulation.elections.worker import hang_for
 from tests.simulation.elections.world import Machines
 from tests.simulation.jobs.processes import Process

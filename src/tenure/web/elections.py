@@ -13,7 +13,7 @@ from tenure.core.problems import Problem
 from tenure.core.values import LeaseInfo
 from tenure.electors.reports.status import ElectionStatus
 from tenure.jobs.storage import is_job_lease
-from tenure.recipes.supervision.membership import membership_lease
+from tenure.recipes.supervision.process_list import membership_lease
 from tenure.web.responses import problem_row
 
 PAGE_ROWS: Final = 50
