@@ -58,17 +58,17 @@ class HistoryListing:
         kind = event.kind if revocation is None else "revoked"
         assert kind == "released" or kind == "expired" or kind == "revoked"
         return LeasePeriod(
-            event.name,
-            event.slot,
-            event.token,
-            event.node_id,
-            None if grant is None else grant.worker_version,
-            None if grant is None else grant.at,
-            event.at,
-            None if grant is None else round(event.cluster_time - grant.cluster_time, 3),
-            True,
-            kind,
-            event.reason if revocation is None else revocation.reason,
+            name=event.name,
+            slot=event.slot,
+            token=event.token,
+            node_id=event.node_id,
+            worker_version=None if grant is None else grant.worker_version,
+            since=None if grant is None else grant.at,
+            until=event.at,
+            held_for=None if grant is None else round(event.cluster_time - grant.cluster_time, 3),
+            over=True,
+            end=kind,
+            reason=event.reason if revocation is None else revocation.reason,
         )
 
     def holders(self) -> Operation[list[Row]]:
@@ -87,15 +87,15 @@ class HistoryListing:
 def _current_period(row: Row, now: datetime, grant: LeaseEvent | None) -> LeasePeriod:
     revoked = bool(row.flags & RowFlag.REVOKED)
     return LeasePeriod(
-        row.name,
-        row.slot,
-        row.token,
-        row.node_id,
-        row.info().worker_version,
-        now - timedelta(milliseconds=row.age_ms) if grant is None or grant.at is None else grant.at,
-        now + timedelta(milliseconds=row.remaining_ms) if revoked else None,
-        row.age_ms / 1000,
-        False,
-        "revoked" if revoked else "",
-        "marked" if revoked else "",
+        name=row.name,
+        slot=row.slot,
+        token=row.token,
+        node_id=row.node_id,
+        worker_version=row.info().worker_version,
+        since=now - timedelta(milliseconds=row.age_ms) if grant is None or grant.at is None else grant.at,
+        until=now + timedelta(milliseconds=row.remaining_ms) if revoked else None,
+        held_for=row.age_ms / 1000,
+        over=False,
+        end="revoked" if revoked else "",
+        reason="marked" if revoked else "",
     )

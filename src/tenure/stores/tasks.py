@@ -147,10 +147,10 @@ class Task(Awaited, Generic[T]):
         """Cancel the call. If a write is in flight, wait for its result first, so that the cleanup can undo it."""
         self._given_up = True
         if not self._swapping():
-            self._end(None, closing_error(self._description, applied_unknown=self._in_doubt()))
+            self._end(None, closing_error(self._description, applied_unknown=self._may_have_written()))
 
     def on_stopped(self) -> None:
-        self.finish(None, closing_error(self._description, applied_unknown=self._in_doubt()))
+        self.finish(None, closing_error(self._description, applied_unknown=self._may_have_written()))
 
     # Methods that are called by the generator and by the event loop.
 
@@ -294,13 +294,13 @@ class Task(Awaited, Generic[T]):
         detail = f"{self._description}: {loop.target.shown}: {reason}"
         error = (
             Indeterminate(detail, f"the operation may have been applied; {hint}")
-            if self._in_doubt()
+            if self._may_have_written()
             else Unavailable(detail, f"the operation was not applied; {hint}")
         )
         error.answered = answered
         self._end(None, error)
 
-    def _in_doubt(self) -> bool:
+    def _may_have_written(self) -> bool:
         """Return whether one of this task's writes may have been applied without being acknowledged."""
         queued_edit = self._queued_edit()
         return self.outcome_unknown or self._swapping() or (queued_edit is not None and queued_edit.unanswered > 0)

@@ -13,7 +13,7 @@ from tenure.core.problems import Problem
 from tenure.core.values import LeaseInfo
 from tenure.electors.reports.status import ElectionStatus
 from tenure.jobs.storage import is_job_lease
-from tenure.recipes.supervision.process_list import membership_lease
+from tenure.recipes.supervision.process_list import process_list_lease
 from tenure.web.responses import problem_row
 
 PAGE_ROWS: Final = 50
@@ -103,7 +103,7 @@ def other_leases(
     """Return the leases that belong to no election and no job."""
     names = {*jobs, *(each.status.name for each in elections)}
     supervisors = [each.status.name for each in elections if each.status.kind == "supervisor"]
-    names.update(map(membership_lease, supervisors))
+    names.update(map(process_list_lease, supervisors))
     keys = tuple(f"{name}/" for name in supervisors)
     return [
         each for each in leases if not (each.name in names or each.name.startswith(keys) or is_job_lease(each.name))

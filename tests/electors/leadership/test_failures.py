@@ -9,7 +9,7 @@ import pytest
 
 from tenure.core.limits import ELECTION_RECORDS
 from tenure.electors.leadership.backoff import Backoff
-from tenure.electors.leadership.failures import FailureRecord, OpenTerm
+from tenure.electors.leadership.failures import FailureRecord, TermMarker
 from tenure.electors.reports.status import request_step_down
 from tenure.runtime.steps import without_loop
 from tenure.strategic import RankedStrategy
@@ -44,20 +44,20 @@ def test_wait_after_a_long_attempt_doubles_from_4_to_16_attempts() -> None:
 def test_second_crash_counts_as_a_failure(ends_in_order: bool, waits: list[int]) -> None:
     record = FailureRecord(now=5000)
     for token, wait_s in enumerate(waits, 1):
-        record.begin(OpenTerm("a", 0, token), fills_in=False)
+        record.begin(TermMarker("a", 0, token), fills_in=False)
         assert record.aside_s("a") == wait_s
         if ends_in_order:
-            record.end(OpenTerm("a", 0, token))
+            record.end(TermMarker("a", 0, token))
     assert not record.open_terms
 
 
 @pytest.mark.parametrize(("successor", "wait_s"), [("better", 0), ("worse", 30)])
 def test_preferred_replica_that_twice_does_not_take_over_stands_aside(successor: str, wait_s: int) -> None:
     record = FailureRecord(now=5000)
-    term = OpenTerm("worse", 0, 1)
+    term = TermMarker("worse", 0, 1)
     for token in (2, 3):
         record.end(term, offered_to="better")
-        term = OpenTerm(successor, 0, token)
+        term = TermMarker(successor, 0, token)
         record.begin(term, fills_in=False)
     assert record.aside_s("better") == wait_s
 
@@ -65,7 +65,7 @@ def test_preferred_replica_that_twice_does_not_take_over_stands_aside(successor:
 def test_free_lease_goes_to_the_replica_that_failed_longest_ago() -> None:
     record = FailureRecord()
     for record.now, replica in ((5000, "a"), (5001, "b"), (5002, "c"), (5003, "a")):
-        record.fail(OpenTerm(replica, 0, 1))
+        record.fail(TermMarker(replica, 0, 1))
     allowed = [[each for each in "abc" if record.may_fill_in(each, vacant_s)] for vacant_s in (0, 2, 4)]
     assert allowed == [["b"], ["b", "c"], ["a", "b", "c"]]
     assert record.aside_s("a") == 30

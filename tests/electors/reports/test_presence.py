@@ -157,7 +157,9 @@ def test_a_report_that_is_too_large_loses_details_before_elections() -> None:
 @pytest.mark.quick
 def test_an_entry_that_is_seen_twice_counts_once() -> None:
     failures = reports.Failures("web", "KeyError", 9, 1.0, (6.0, 7.0, 8.0, 9.0))
-    entry = reports.ElectionEntry("a", "latch", at=9.0, failures=failures, terms=(reports.Term(1, 0, 1.0, 1.0),))
+    entry = reports.ElectionEntry(
+        "a", "latch", at=9.0, failures=failures, terms=(reports.ReportedTerm(1, 0, 1.0, 1.0),)
+    )
     assert reports.merged([entry, entry]) == entry
 
 

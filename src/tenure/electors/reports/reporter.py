@@ -26,7 +26,7 @@ from tenure.electors.candidates.replicas import replica_of
 from tenure.electors.context import AnyLease
 from tenure.electors.options import ElectionOptions
 from tenure.electors.reports import records as reports
-from tenure.electors.reports.records import ElectionEntry, Failures, Heading, Kind, Term, TermEnd
+from tenure.electors.reports.records import ElectionEntry, Failures, Heading, Kind, ReportedTerm, TermEnd
 from tenure.runtime import logs
 from tenure.runtime.env import Timer
 from tenure.runtime.errors import CoordinationError, VersionConflictError
@@ -103,7 +103,7 @@ class _LocalEntry:
             self._worked(self.entry.terms[-1])
 
     def begin_term(self, now: float, token: int, slot: int, node_id: str, choice: str) -> None:
-        terms = (*self.entry.terms, Term(token, slot, self.entry.joined, now, replica=self.entry.replica))
+        terms = (*self.entry.terms, ReportedTerm(token, slot, self.entry.joined, now, replica=self.entry.replica))
         self.update(terms=terms[-reports.TERMS_KEPT :], node_id=node_id, choice=choice, obstacle="")
 
     def end_term(self, now: float, token: int, end: TermEnd) -> None:
@@ -161,7 +161,7 @@ class _LocalEntry:
             self.update(failures=worst, worked=0.0 if failing else worst.times[-1])
         return self.entry
 
-    def _worked(self, term: Term) -> None:
+    def _worked(self, term: ReportedTerm) -> None:
         if term.token not in self._failed_terms and self.entry.kind != "migration":
             self.update(worked=max(self.entry.worked, term.began))
 

@@ -21,16 +21,16 @@ from tenure.recipes.supervision.placement import Member, checksum
 FAILING_KEYS_MAX: Final = 64
 
 
-def membership_lease(name: str) -> str:
+def process_list_lease(name: str) -> str:
     """Return the name of the lease through which the processes of a supervisor count each other."""
     return f"{name}:processes"
 
 
-class Membership:
-    """This process's place in the list.
+class ProcessList:
+    """The list as one process sees it, and that process's own entry.
 
     Attributes:
-        id: identifies it there, since node ids need not be unique.
+        id: identifies this process in the list, since node ids need not be unique.
         members: the result of the last ``read``, by id.
     """
 
@@ -39,7 +39,7 @@ class Membership:
         self.members: dict[str, Member] = {}
         self.lease_s = arguments.lease_ms(options.lease_time) / 1000
         self._coordinator = coordinator
-        self._name = membership_lease(name)
+        self._name = process_list_lease(name)
         self._node_id = options.node_id if isinstance(options.node_id, str) else coordinator.node_id
         self._replica = replica_of(coordinator._backend, self._node_id)
         self._lease: AsyncLease | None = None
