@@ -92,6 +92,8 @@ def test_sdist_contains_sources_and_no_generated_files(built: Built) -> None:
         "tests/support/__init__.py",
         "setup.py",
         "pyproject.toml",
+        # cibuildwheel reads this file from the sdist.
+        ".ci/requirements.txt",
     } <= names
     assert not {
         name for name in names if name.endswith((".c", ".so", ".pyc", ".new")) and not name.startswith("bench/")
