@@ -39,6 +39,7 @@ def wait_for_the_test():
     say("waiting in")
     while not os.path.exists("may-end"):
         time.sleep(0.05)
+    say("continuing in")
 
 def is_applied():
     say("work checks the marker in")
@@ -185,23 +186,28 @@ def test_vote_moves_while_a_stream_is_open(tmp_path: Path, stack: ExitStack) -> 
 
 @pytest.mark.shows("N35")
 @pytest.mark.parametrize(
-    ("slow", "line"),
+    ("slow", "line", "workers"),
     [
-        pytest.param("import", f"{UVICORN} fastapi_site:app", id="uvicorn"),
-        pytest.param("import", f"{GUNICORN} flask_site:app", id="gunicorn"),
-        pytest.param("handler", f"{UVICORN} fastapi_site:app", id="startup-handler"),
+        # Without workers, uvicorn imports the application before it handles signals, so SIGTERM simply kills it.
+        pytest.param("import", f"{UVICORN} fastapi_site:app --workers 2", 2, id="uvicorn"),
+        pytest.param("import", f"{GUNICORN} flask_site:app", 1, id="gunicorn"),
+        pytest.param("handler", f"{UVICORN} fastapi_site:app", 1, id="startup-handler"),
     ],
 )
-def test_server_that_is_stopped_while_it_starts_begins_no_work(tmp_path: Path, slow: str, line: str) -> None:
+def test_server_that_is_stopped_while_it_starts_begins_no_work(
+    tmp_path: Path, slow: str, line: str, workers: int
+) -> None:
     port, node_port = free_ports(2)
     with Servers(tmp_path, FILES, SLOW=slow, TENURE_LISTEN=f"127.0.0.1:{node_port}", TENURE_SINGLE="1") as servers:
         server = servers.start(line.format(port=port))
-        servers.wait_for("waiting in")
+        eventually(lambda: servers.log().count("waiting in") == workers, WITHIN_S, "all workers are starting")
         server.terminate()
         # Do not depend on how soon a master process passes the signal on.
-        os.kill(int(re.findall(r"waiting in (\d+)", servers.log())[0]), signal.SIGTERM)
+        for pid in re.findall(r"waiting in (\d+)", servers.log()):
+            os.kill(int(pid), signal.SIGTERM)
         (tmp_path / "may-end").touch()
         server.wait(WITHIN_S)
+        assert servers.log().count("continuing in") == workers, "the signal must not simply kill the workers"
         assert "work checks" not in servers.log()
         assert "Traceback" not in servers.log()
         assert ("shared_node.started" in servers.log()) == (slow == "handler")
