@@ -170,7 +170,11 @@ def test_resize_adds_and_removes_voters(fleet: Fleet, caplog: pytest.LogCaptureF
         fleet.connect().members.resize(5)
 
 
-def test_voter_that_becomes_a_spare_sets_its_data_aside_and_keeps_its_leases(fleet: Fleet) -> None:
+def test_voter_that_becomes_a_spare_sets_its_data_aside_and_keeps_its_leases(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # A leader removes a surplus voter only after it has run this long without a pause, which frequent stalls prevent.
+    monkeypatch.setattr("tenure.cluster.group.policy.SETTLE_S", 0.0)
     addresses = fleet.form(5, voters=5)
     leases = [fleet.running[each].acquire("work", max_leaders=5, lease_time=10, auto_extend=True) for each in addresses]
     admin = fleet.connect(role="admin")
