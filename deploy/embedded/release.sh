@@ -10,29 +10,40 @@ if [ -z "$old" ]; then
 fi
 count=$(echo "$old" | wc -l)
 wanted=${1:-$((count))}
+case $wanted in
+0* | *[!0-9]*)
+    echo "The number of replicas must be 1 or more, got '$wanted'. Usage: $0 [REPLICAS]" >&2
+    exit 1
+    ;;
+esac
 
 new_replicas() {
     docker compose ps --all --quiet shop | grep -vF "$old"
 }
 
+unfinished() {
+    echo "The release is unfinished. To finish it, run: $0 $wanted" >&2
+    exit 1
+}
+
 # A stopping replica hands its vote and the group's data to one that stays. Keep its volume until that has worked.
 remove() {
-    docker stop "$@"
+    docker stop "$@" || unfinished
     if ! docker compose exec -T shop tenure leases --timeout 30 >/dev/null; then
         docker compose start shop
         echo "The group has no leader, so all replicas were started again. Delete none: any may have its data." >&2
         echo "Follow the advice of 'docker compose exec shop tenure health', and then run: $0 $wanted" >&2
         exit 1
     fi
-    docker rm --volumes "$@"
+    docker rm --volumes "$@" || unfinished
 }
 
 withdraw() {
     echo "Not all new replicas became ready, so the old ones stay. The new ones logged:" >&2
-    failed=$(new_replicas) || exit 1
+    failed=$(new_replicas) || unfinished
     for new in $failed; do
-        docker inspect --format '== {{.Name}}' "$new"
-        docker logs --tail 20 "$new"
+        docker inspect --format '== {{.Name}}' "$new" || true
+        docker logs --tail 20 "$new" || true
     done
     remove $failed
     exit 1
@@ -52,10 +63,11 @@ await_health() {
 trap withdraw INT TERM
 docker compose up --detach --no-recreate --scale shop=$((count + wanted)) shop || withdraw
 echo "Waiting for the new replicas to become ready." >&2
-for new in $(new_replicas); do
+started=$(new_replicas) || unfinished
+for new in $started; do
     await_health "$new"
 done
-trap 'echo "The release is unfinished. To finish it, run: $0 $wanted" >&2; exit 1' INT TERM
+trap unfinished INT TERM
 
 remove $old
 echo "The release is complete, with $wanted replicas." >&2
