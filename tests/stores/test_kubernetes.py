@@ -69,12 +69,11 @@ def server() -> Iterator[ApiServer]:
     needs("kubernetes", "kubernetes", "kube-apiserver", "etcd")
     with Etcd().running() as etcd, ApiServer(etcd).running() as api:
         api.execute("/api/v1/namespaces", {"metadata": {"name": "shop"}})
-        api.execute("/api/v1/namespaces/shop/serviceaccounts", {"metadata": {"name": "default"}})
         for each in yaml.safe_load_all(lookup.find("kubernetes://").store().setup()):
-            api.execute(f"/apis/rbac.authorization.k8s.io/v1/namespaces/shop/{each['kind'].lower()}s", each)
-        api.token = api.execute("/api/v1/namespaces/shop/serviceaccounts/default/token", {"spec": {}})["status"][
-            "token"
-        ]
+            group = "api/v1" if each["apiVersion"] == "v1" else f"apis/{each['apiVersion']}"
+            api.execute(f"/{group}/namespaces/shop/{each['kind'].lower()}s", each)
+        issued = api.execute("/api/v1/namespaces/shop/serviceaccounts/tenure-leases/token", {"spec": {}})
+        api.token = issued["status"]["token"]
         api.kubeconfig(Path(api.home, "config"), api.token)
         yield api
 
