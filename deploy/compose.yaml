@@ -1,7 +1,5 @@
 # Three tenure nodes on one machine, for development. They tolerate losing a node, but not the machine.
-# Add your application's services here, with the same environment as "status". Run from the repository root:
-#   docker compose -f deploy/compose.yaml up --build --detach
-#   docker compose -f deploy/compose.yaml run --rm status
+# Add your application's services here, with the same environment and secrets as "status". See docs/deployment.md.
 name: tenure
 
 x-node: &node
@@ -10,12 +8,17 @@ x-node: &node
     context: ..
     dockerfile: deploy/Containerfile
   restart: on-failure
+  cap_drop: [ALL]
+  security_opt: ["no-new-privileges:true"]
   environment:
     TENURE_LISTEN: 0.0.0.0:7101
     TENURE_PEERS: node-1:7101,node-2:7101,node-3:7101
     TENURE_DATA_DIR: /var/lib/tenure/node
-    # Only this project's containers can reach the nodes. Configure a secret before you publish a port.
-    TENURE_INSECURE: "1"
+    TENURE_SECRET_FILE: /run/secrets/node.secrets
+    TENURE_TLS_CERT: /run/secrets/node.pem
+    TENURE_TLS_KEY: /run/secrets/node.pem
+    TENURE_TLS_CA: /run/secrets/node.pem
+  secrets: [node.secrets, node.pem]
 
 services:
   node-1:
@@ -35,10 +38,24 @@ services:
     image: tenure:0.1.0
     profiles: [tools]
     command: [status]
+    cap_drop: [ALL]
+    security_opt: ["no-new-privileges:true"]
     environment:
       TENURE_CONNECT: node-1:7101,node-2:7101,node-3:7101
+      TENURE_SECRET_FILE: /run/secrets/client.secrets
+      TENURE_TLS_CERT: /run/secrets/client.pem
+      TENURE_TLS_KEY: /run/secrets/client.pem
+      TENURE_TLS_CA: /run/secrets/client.pem
+    secrets: [client.secrets, client.pem]
 
 volumes:
   node-1:
   node-2:
   node-3:
+
+# Compose copies these into each new container. With "file:", it would mount files that only your own user can read.
+secrets:
+  node.secrets: {environment: NODE_SECRETS}
+  node.pem: {environment: NODE_PEM}
+  client.secrets: {environment: CLIENT_SECRETS}
+  client.pem: {environment: CLIENT_PEM}

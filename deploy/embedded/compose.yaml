@@ -9,14 +9,19 @@ services:
     restart: unless-stopped
     # This covers the graceful_timeout in gunicorn.conf.py.
     stop_grace_period: 90s
+    cap_drop: [ALL]
+    security_opt: ["no-new-privileges:true"]
     environment:
       # The service's name resolves to the addresses of all replicas.
       TENURE_DISCOVER: shop:7101
-      TENURE_SECRET_FILE: /run/secrets/shop
+      TENURE_SECRET_FILE: /run/secrets/shop.secret
+      TENURE_TLS_CERT: /run/secrets/shop.pem
+      TENURE_TLS_KEY: /run/secrets/shop.pem
+      TENURE_TLS_CA: /run/secrets/shop.pem
       # Set this in the file .env once the group has formed.
       TENURE_CLUSTER_ID:
       SHOP_PASSWORD: ${SHOP_PASSWORD:?set it to a password of 16 or more characters for the dashboard}
-    secrets: [shop]
+    secrets: [shop.secret, shop.pem]
     volumes:
       # An anonymous volume belongs to one replica, whereas all replicas share a named one.
       # "up", "stop" and "restart" keep it. After "down", the replicas start with new, empty volumes.
@@ -32,6 +37,9 @@ services:
 volumes:
   database:
 
+# Compose copies these into each new container. With "file:", it would mount files that only your own user can read.
 secrets:
-  shop:
+  shop.secret:
     environment: SHOP_SECRET
+  shop.pem:
+    environment: SHOP_PEM

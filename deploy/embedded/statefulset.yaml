@@ -43,6 +43,9 @@ spec:
           env:
             - {name: TENURE_DISCOVER, value: "shop:7101"}
             - {name: TENURE_SECRET_FILE, value: /etc/shop/shop.secret}
+            - {name: TENURE_TLS_CERT, value: /etc/shop/shop.pem}
+            - {name: TENURE_TLS_KEY, value: /etc/shop/shop.pem}
+            - {name: TENURE_TLS_CA, value: /etc/shop/shop.pem}
             # The group spreads its votes over the zones, so treat each machine as one.
             - name: TENURE_ZONE
               valueFrom:
@@ -79,7 +82,9 @@ spec:
             preStop:
               sleep: {seconds: 2}
           resources:
-            requests: {cpu: 100m, memory: 256Mi}
+            # A busy machine shares its CPU time in proportion to the requests. With a small share, such as 100m,
+            # renewals and Raft heartbeats come too late, and the pod keeps losing its leases.
+            requests: {cpu: 500m, memory: 256Mi}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

@@ -72,13 +72,17 @@ spec:
             - name: POD_NAME
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
+            # These are variables, so that the tenure command also finds them in "kubectl exec".
+            - {name: TENURE_SECRET_FILE, value: /etc/tenure/node.secrets}
+            - {name: TENURE_TLS_CERT, value: /etc/tenure/node.pem}
+            - {name: TENURE_TLS_KEY, value: /etc/tenure/node.pem}
+            - {name: TENURE_TLS_CA, value: /etc/tenure/node.pem}
           args:
             - node
             - --listen=0.0.0.0:7101
             - --advertise=$(POD_NAME).tenure:7101
             - --peers=tenure-0.tenure:7101,tenure-1.tenure:7101,tenure-2.tenure:7101
             - --data-dir=/var/lib/tenure/node
-            - --secret-file=/etc/tenure/node.secrets
             - --metrics=0.0.0.0:9101
           ports:
             - {name: tenure, containerPort: 7101}
@@ -89,7 +93,9 @@ spec:
             httpGet: {path: /ready, port: metrics}
             periodSeconds: 5
           resources:
-            requests: {cpu: 100m, memory: 256Mi}
+            # A busy machine shares its CPU time in proportion to the requests. With a small share, such as 100m,
+            # Raft heartbeats come too late, and the group keeps losing its leader.
+            requests: {cpu: 500m, memory: 256Mi}
             # All nodes hold the same data, so a limit that is too low would get all of them OOM-killed.
             limits: {memory: 2Gi}
           securityContext:

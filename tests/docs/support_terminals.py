@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.cli.support_cli import environ
-from tests.docs.markdown import at_ports
+from tests.docs.markdown import at_ports, typed
 from tests.support import eventually
 from tests.support.nodes import NodeGroup, free_ports
 
@@ -97,6 +97,18 @@ def as_replica(program: str, number: int) -> str:
     """Adapt a program that discovers ``shop:7101`` to be one of three replicas on this machine, numbered from 1."""
     listed = program.replace('"shop:7101"', '"127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103"')
     return listed.replace('"0.0.0.0:7101"', f'"127.0.0.1:710{number}"')
+
+
+def create_certificate(reader: Reader) -> None:
+    """Create the guide's ``shop.pem`` for replicas on this machine."""
+    needs("openssl")
+    reader.run(typed("docs/guide.md", "-out shop.pem").replace("DNS:shop", "IP:127.0.0.1"))
+
+
+def create_standalone_certificates(reader: Reader) -> None:
+    """Create ``node.pem`` and ``client.pem`` of docs/deployment.md for nodes on this machine."""
+    needs("openssl")
+    reader.run(typed("docs/deployment.md", "umask").replace("DNS:tenure-0.tenure", "IP:127.0.0.1"))
 
 
 def wait_for_more(process: Terminal, text: str) -> None:

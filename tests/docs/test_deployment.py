@@ -14,11 +14,13 @@ from typing import Any
 
 import pytest
 
+from tenure._options import read_tls
 from tenure.cli.group.node import read_config
 from tenure.cli.main import actions_of, make_parser
+from tenure.cluster import Tls
 from tests.cli.support_cli import environ
 from tests.docs.markdown import at_ports, typed
-from tests.docs.support_terminals import Reader, needs, ports_of
+from tests.docs.support_terminals import Reader, create_standalone_certificates, needs, ports_of
 from tests.support.nodes import NodeGroup
 from tests.support.project_files import ROOT, files, read
 
@@ -58,15 +60,16 @@ def commands_of_compose() -> Iterator[tuple[str, list[str], dict[str, str]]]:
 
 
 def accept(where: str, words: list[str], environ: dict[str, str], secrets: Path) -> None:
-    """Check that the CLI parses a command line, using ``secrets`` in place of the secret files in /etc/tenure."""
+    """Check that the CLI parses a command line, using ``secrets`` in place of its secret file, and that it uses TLS."""
     (action,) = actions_of(words[0]).values()
     parser = make_parser(words[0], action, where)
-    here = {key: re.sub(r"^/etc/tenure/\w+\.secrets$", str(secrets), value) for key, value in environ.items()}
+    here = {key: re.sub(r"^/.+\.secrets$", str(secrets), value) for key, value in environ.items()}
     args = parser.finish(parser.parse_args(words[1 : words.index("--") if "--" in words else None]), here)
     if words[0] == "node":
         config = read_config(args)
         assert str(config.advertise) in config.peers, where
-        assert bool(args.secret_file) != config.insecure, where
+    assert args.secret_file, where
+    assert read_tls(args), where
 
 
 @pytest.fixture
@@ -90,6 +93,13 @@ def test_compose_commands_parse(secrets: Path) -> None:
     assert [words[0] for _, words, _ in found] == ["node", "node", "node", "status"]
     for command in found:
         accept(*command, secrets)
+
+
+@pytest.mark.quick
+def test_kubernetes_command_parses(secrets: Path) -> None:
+    (container,) = stateful_set()["spec"]["template"]["spec"]["containers"]
+    words = [word.replace("$(POD_NAME)", "tenure-0") for word in container["args"]]
+    accept("tenure.yaml", words, {each["name"]: each.get("value", "") for each in container["env"]}, secrets)
 
 
 @pytest.mark.quick
@@ -146,14 +156,20 @@ def test_crontab_line_runs_job_once_without_mail(secrets: Path, tmp_path: Path) 
         # Cron removes this backslash before it runs the command.
         r"\%": "%",
     }
+    page += "\n\n" + read("deploy/systemd/client.env")
     for old, new in here.items():
         assert old in page
         page = page.replace(old, str(new))
-    before, crontab, history = page.split("\n\n")
+    before, crontab, history, settings = page.split("\n\n")
     lines = re.findall(r"^30 \S+ \* \* \* (.*)$", crontab, re.MULTILINE)
     assert len(lines) == 2
-    group = NodeGroup(tmp_path, options=["--secret-file", str(secrets)], secret=secrets.read_text())
+    with Reader(tmp_path) as reader:
+        create_standalone_certificates(reader)
+    pem = str(tmp_path / "node.pem")
+    options = ["--secret-file", str(secrets), "--tls-cert", pem, "--tls-key", pem, "--tls-ca", pem]
+    group = NodeGroup(tmp_path, options=options, secret=secrets.read_text(), tls=Tls(pem, pem, pem))
     with group, Reader(tmp_path, ports_of(group), PATH="/usr/bin:/bin") as reader:
+        reader.save("deploy/systemd/client.env", settings)
         assert reader.run(before) == "it works\n"
         assert (tmp_path / "etc/client.secrets").stat().st_mode & 0o777 == 0o600
         for number, line in enumerate(lines, 1):

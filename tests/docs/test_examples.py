@@ -11,7 +11,7 @@ import pytest
 import tenure
 from tests.docs.markdown import examples, markdown_files, typed
 from tests.docs.support_shop import open_shop
-from tests.docs.support_terminals import Reader, as_replica, the_one_of
+from tests.docs.support_terminals import Reader, as_replica, create_certificate, the_one_of
 from tests.docs.test_pages import PRINTED
 from tests.support import eventually
 from tests.support.project_files import read
@@ -56,9 +56,11 @@ def test_second_process_takes_over_with_a_higher_token(tmp_path: Path, how: sign
 
 def test_election_runs_with_the_production_line_and_a_strategy(tmp_path: Path) -> None:
     (strategy,) = re.findall(r"`(strategy=.*?)`", read("README.md"))
-    program = re.sub(r"coordinator = .*\n", EXAMPLES["production"], EXAMPLES["election"])
+    (tls,) = re.findall(r"`(tls=tenure.*?)`", read("docs/security.md"))
+    program = re.sub(r"coordinator = .*\n", f"{tls}\n{EXAMPLES['production']}", EXAMPLES["election"])
     program = "secret = 'a secret of enough bytes'\n" + program.replace('"consumer"', f'"consumer", {strategy}')
     with Reader(tmp_path) as reader:
+        create_certificate(reader)
         for number in (1, 2, 3):
             reader.save(f"leader{number}.py", as_replica(program, number))
         the_one_of([reader.start(f"exec python leader{number}.py") for number in (1, 2, 3)], "leading with")

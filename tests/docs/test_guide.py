@@ -12,9 +12,10 @@ from pathlib import Path
 import pytest
 
 import tenure
+from tenure.cluster import Tls
 from tests.cluster.support_metrics import probe
 from tests.docs.markdown import examples, rows, typed
-from tests.docs.support_terminals import Reader, Terminal, needs, wait_for_more
+from tests.docs.support_terminals import Reader, Terminal, create_certificate, needs, wait_for_more
 from tests.docs.test_deployment import documents, variables
 from tests.support import eventually
 from tests.support.nodes import free_ports
@@ -53,7 +54,7 @@ def test_manifests_fit_the_service() -> None:
     image = variables("\n".join(re.findall(r"^ENV (.+)", IMAGE, re.MULTILINE)))
     (copied,) = re.findall(r"^COPY (.+) \S+$", IMAGE, re.MULTILINE)
     assert set(copied.split()) == {Path(name).name for name in files("deploy/embedded") if "test" not in name}
-    documented = {cells[0].strip("`") for cells in rows("docs/guide.md", "## Deploy it")}
+    documented = {name.strip("`") for cells in rows("docs/guide.md", "## Deploy it") for name in cells[0].split(", ")}
     required = {*re.findall(r'environ\["(\w+)"\]', APP), *documented} - image.keys()
     routes = {handler: path for path, handler in re.findall(r'add_route\("(.+)", background\.(\w+)\)', APP)}
     graceful_s = runpy.run_path(str(ROOT / "deploy/embedded/gunicorn.conf.py"))["graceful_timeout"]
@@ -72,6 +73,23 @@ def test_manifests_fit_the_service() -> None:
     assert f":{image['PORT']}{routes['readyz']}'" in service["healthcheck"]["test"][-1]
 
 
+@pytest.mark.quick
+def test_secrets_and_keys_stay_private_when_they_are_changed(tmp_path: Path) -> None:
+    needs("openssl")
+    with Reader(tmp_path) as reader:
+        for commands in (
+            typed("docs/guide.md", "docker build").splitlines()[-1],
+            typed("docs/guide.md", "-out shop.pem"),
+            typed("docs/guide.md", "cat shop.secret; }"),
+            typed("docs/guide.md", "head -n 1"),
+            typed("docs/guide.md", "-out new.pem"),
+            typed("docs/guide.md", "cat new.pem old.pem"),
+            typed("docs/guide.md", "mv new.pem"),
+        ):
+            reader.run(f"umask 022\n{commands}")
+            assert {file.stat().st_mode & 0o777 for file in tmp_path.glob("*.*")} == {0o600}, commands
+
+
 def test_tests_of_the_example_pass(reader: Reader) -> None:
     reader.run(typed("docs/guide.md", "pytest test_app.py"))
 
@@ -88,7 +106,8 @@ def test_service_runs_on_a_laptop(reader: Reader) -> None:
 
 
 def test_replicas_survive_a_migration_a_new_secret_and_a_lost_majority(reader: Reader) -> None:
-    needs("openssl")
+    create_certificate(reader)
+    tls = Tls(*[str(reader.directory / "shop.pem")] * 3)
     addresses = [f"127.0.0.1:{port}" for port in reader.ports[:4]]
     http = reader.ports[4:]
     before = datetime.now(timezone.utc).isoformat()
@@ -97,6 +116,7 @@ def test_replicas_survive_a_migration_a_new_secret_and_a_lost_majority(reader: R
         listed = ",".join(addresses[: max(3, number + 1)])
         return (
             f"export TENURE_LISTEN={addresses[number]} TENURE_DISCOVER={listed} TENURE_DATA_DIR=data-{number} "
+            "TENURE_TLS_CERT=shop.pem TENURE_TLS_KEY=shop.pem TENURE_TLS_CA=shop.pem "
             f"TENURE_SECRET_FILE=shop.secret TENURE_DRAIN_TIMEOUT=60 SHOP_PASSWORD=password-of-test BEFORE={before}\n"
             + commands.replace("kubectl exec statefulset/shop -- ", "")
         )
@@ -118,7 +138,7 @@ def test_replicas_survive_a_migration_a_new_secret_and_a_lost_majority(reader: R
     reader.save("app.py", APP + EXAMPLES["release"])
     replicas.append(start(3))
     eventually(lambda: probe(http[3], "/readyz") == 200, 120, "the next release is ready")
-    with tenure.connect(addresses[0], secret=old, timeout=30) as client:
+    with tenure.connect(addresses[0], secret=old, tls=tls, timeout=30) as client:
         stop(replicas[1])
         stay = set(addresses) - {addresses[1]}
         eventually(lambda: {each.node_id for each in client.members.list() if each.voter} == stay, 60, "the vote moves")
@@ -129,7 +149,7 @@ def test_replicas_survive_a_migration_a_new_secret_and_a_lost_majority(reader: R
         replicas[2].end(signal.SIGKILL)
     new = reader.run(typed("docs/guide.md", "head -n 1") + "\ncat shop.secret").strip()
     assert old not in new
-    with tenure.connect(addresses[3], secret=new, timeout=30, wait=False) as client:
+    with tenure.connect(addresses[3], secret=new, tls=tls, timeout=30, wait=False) as client:
         eventually(lambda: not client.ready(), 60, "the survivor has no quorum")
     assert probe(http[3], "/readyz") == probe(http[3], "/healthz") == 200
     reader.run(inside(3, typed("docs/guide.md", "tenure recover") + " --longest-lease 10"))

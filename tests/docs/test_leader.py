@@ -7,7 +7,7 @@ from pathlib import Path
 
 from tenure.cluster.replica.replica import REPORT_WAITING_S
 from tests.docs.markdown import examples
-from tests.docs.support_terminals import Reader, as_replica, the_one_of, wait_for_more
+from tests.docs.support_terminals import Reader, as_replica, create_certificate, the_one_of, wait_for_more
 from tests.support import eventually
 
 SECRET = "a secret of enough bytes"
@@ -41,6 +41,7 @@ def test_consumer_finishes_its_batch_on_sigterm_and_hands_over(tmp_path: Path) -
 
 def test_ranked_consumer_names_a_missing_replica_and_stops_on_sigterm(tmp_path: Path) -> None:
     with Reader(tmp_path, SHOP_SECRET=SECRET) as reader:
+        create_certificate(reader)
         reader.save("shop.py", SHOP)
         reader.save("app.py", EXAMPLES["ranked"].replace("shop:", "127.0.0.1:").replace("0.0.0.0", "127.0.0.1"))
         replica = reader.start("exec python app.py")
@@ -53,6 +54,7 @@ def test_ranked_consumer_names_a_missing_replica_and_stops_on_sigterm(tmp_path: 
 def test_ranked_consumer_runs_on_the_preferred_replica(tmp_path: Path) -> None:
     program = EXAMPLES["ranked"].replace("preempt_after=30", "preempt_after=1")
     with Reader(tmp_path, SHOP_SECRET=SECRET) as reader:
+        create_certificate(reader)
         reader.save("shop.py", SHOP)
         for number in (1, 2, 3):
             reader.save(f"app{number}.py", as_replica(program, number))

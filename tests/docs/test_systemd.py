@@ -24,7 +24,7 @@ mount -n -t overlay -o lowerdir=/etc,upperdir=disk/changes,workdir=disk/scratch 
 READ_SECRETS = """
 eval "$(grep -E '^(User|EnvironmentFile)=' /etc/systemd/system/multi-user.target.wants/tenure.service)"
 . "$EnvironmentFile"
-setpriv --reuid "$User" --regid "$User" --init-groups cat "$TENURE_SECRET_FILE"
+setpriv --reuid "$User" --regid "$User" --init-groups cat "$TENURE_SECRET_FILE" "$TENURE_TLS_KEY"
 """
 
 
@@ -43,8 +43,10 @@ def test_unit_is_enabled_and_secrets_are_private(tmp_path: Path) -> None:
         if mounts.process.wait(60) != 0:
             pytest.skip(f"/etc cannot get an overlay here: {mounts.printed()}")
         reader.save("node.secrets", "a secret of enough bytes")
+        reader.save("node.pem", ", and a key")
         # Omit --now, because systemd is not running in the namespace.
         reader.run(inside(typed("docs/deployment.md", "systemctl enable --now").replace(" --now", "")))
-        assert reader.run(inside(READ_SECRETS)) == "a secret of enough bytes"
-        reader.run(inside("setpriv --reuid 65534 --regid 65534 --clear-groups test ! -r /etc/tenure/node.secrets"))
+        assert reader.run(inside(READ_SECRETS)) == "a secret of enough bytes, and a key"
+        for name in ("node.secrets", "node.pem"):
+            reader.run(inside(f"setpriv --reuid 65534 --regid 65534 --clear-groups test ! -r /etc/tenure/{name}"))
     assert not os.path.exists("/etc/tenure")

@@ -16,7 +16,7 @@ from random import Random
 
 from bench.report import ROOT, argument_parser, print_line
 from tests.system.platforms import images, kubelets, standalone
-from tests.system.platforms.operations import OPERATIONS, draw
+from tests.system.platforms.operations import GOOD_ROLLOUTS, OPERATIONS, draw
 from tests.system.platforms.recorder import Recorder
 from tests.system.platforms.service import Compose, Kubernetes, Service
 from tests.system.platforms.shell import Shell, internal_network
@@ -24,7 +24,7 @@ from tests.system.platforms.trial import Trial
 from tests.system.year.datacenter import Halted
 
 PLATFORMS = ("statefulset", "deployment", "compose")
-OPERATION_LIST = "\n".join(f"  {name:12}{operation.__doc__}" for name, (operation, _) in OPERATIONS.items())
+OPERATION_LIST = "\n".join(f"  {name:17}{operation.__doc__}" for name, (operation, _) in OPERATIONS.items())
 DESCRIPTION = f"""\
 Runs the files in deploy/ with the commands that the docs print, under Compose or on a new cluster of three kubelets.
 
@@ -33,8 +33,9 @@ The guide's service takes orders, slow requests and open streams while it goes t
 {OPERATION_LIST}
 
 After each one, all replicas must reach the same group, all work must be running, and a new order must ship. The exit
-status is 0 if, in addition, no lease had two holders, tokens rose, every accepted order shipped, and `tenure health`
-ends without a problem. Pauses, failed requests and warnings depend on the machine's load, and are only reported.
+status is 0 if, in addition, no lease had two holders, tokens rose, every accepted order shipped, no good rollout
+logged a warning, and `tenure health` ends without a problem. Pauses, failed requests and warnings about a stalled
+process depend on the machine's load, and are only reported.
 
 `standalone` instead runs the standalone nodes with their restore, and the Kubernetes Lease backend from inside pods.
 """
@@ -96,7 +97,7 @@ def operate(trial: Trial, names: list[str], seed: int) -> list[str]:
             for number, name in enumerate(names, 1):
                 announce(f"[{number}/{len(names)}] {name}, with {trial.service.wanted} replicas")
                 operation, _ = OPERATIONS[name]
-                with trial.measuring(name):
+                with trial.measuring(name, may_warn=name not in GOOD_ROLLOUTS):
                     operation(trial, random)
                     trial.settle()
         trial.finish()

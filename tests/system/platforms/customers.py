@@ -28,7 +28,7 @@ class NotConnected(OSError):
     """The request was not sent."""
 
 
-def request(replica: Replica, method: str, path: str) -> Any:
+def request(replica: Replica, method: str, path: str, **headers: str) -> Any:
     """Return the decoded response. Raises one of ``REQUEST_ERRORS`` unless its status is 200."""
     with closing(http.client.HTTPConnection(replica.address, HTTP_PORT, timeout=CONNECT_TIMEOUT_S)) as connection:
         try:
@@ -36,7 +36,7 @@ def request(replica: Replica, method: str, path: str) -> Any:
         except OSError as error:
             raise NotConnected(error) from error
         connection.sock.settimeout(RESPONSE_TIMEOUT_S)
-        connection.request(method, path)
+        connection.request(method, path, headers=headers)
         response = connection.getresponse()
         if response.status != 200:
             raise http.client.HTTPException(f"status {response.status}")

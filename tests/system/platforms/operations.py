@@ -13,6 +13,7 @@ from tests.system.platforms.customers import request
 from tests.system.platforms.service import Kubernetes
 from tests.system.platforms.shell import wait
 from tests.system.platforms.trial import Trial
+from tests.system.year.datacenter import Halted
 from tests.system.year.deployment import VOTERS
 from tests.system.year.shop import POSTS
 
@@ -55,11 +56,31 @@ def new_secret(trial: Trial, random: Random) -> None:
     """the two rollouts that change the secret"""
     service = trial.service
     service.run(typed("docs/guide.md", "cat shop.secret; }"))
-    service.roll_out_secret()
+    service.roll_out_secrets()
     doctor = "kubectl exec statefulset/shop -- tenure doctor || true"
     wait(lambda: "every replica has the new secret" in service.run(doctor), "`tenure doctor` confirms the new secret")
     service.run(typed("docs/guide.md", "head -n 1"))
-    service.roll_out_secret()
+    service.roll_out_secrets()
+
+
+def new_certificate(trial: Trial, random: Random) -> None:
+    """the three rollouts that replace the certificate"""
+    service = trial.service
+    for step in (
+        typed("docs/guide.md", "-out new.pem"),
+        typed("docs/guide.md", "cat new.pem old.pem"),
+        typed("docs/guide.md", "mv new.pem"),
+    ):
+        service.run(step)
+        service.roll_out_secrets()
+    in_use = service.run("kubectl exec statefulset/shop -- sh -c 'cat $TENURE_TLS_CA'")
+    if in_use.strip() != service.run("cat shop.pem").strip():
+        raise Halted("the replicas do not have the new certificate")
+
+
+def swap(trial: Trial, random: Random) -> None:
+    """the certificate is replaced in one step, against the guide's advice (never drawn at random)"""
+    trial.service.swap_certificate()
 
 
 def scale(trial: Trial, random: Random) -> None:
@@ -146,16 +167,20 @@ OPERATIONS: dict[str, tuple[Callable[[Trial, Random], None], int]] = {
     "release": (release, 2),
     "rollback": (rollback, 3),
     "new-secret": (new_secret, 1),
+    "new-certificate": (new_certificate, 1),
     "scale": (scale, 4),
-    "evict": (evict, 4),
+    "evict": (evict, 3),
     "drain": (drain, 4),
     "crash": (crash, 4),
     "freeze": (freeze, 3),
     "reboot": (reboot, 1),
     "fail": (fail, 2),
     "hang": (hang, 2),
+    "swap": (swap, 0),
     "recover": (recover, 0),
 }
+# These must log no warning.
+GOOD_ROLLOUTS = ("release", "new-secret", "new-certificate")
 
 
 def draw(random: Random, names: list[str], number: int) -> list[str]:

@@ -59,7 +59,12 @@ class Service(ABC):
         """Begin a release, and withdraw it."""
 
     @abstractmethod
-    def roll_out_secret(self) -> None: ...
+    def roll_out_secrets(self) -> None:
+        """Replace all replicas with ones that have the current ``shop.secret`` and ``shop.pem``."""
+
+    @abstractmethod
+    def swap_certificate(self) -> None:
+        """Roll out a new certificate in one step, and check that this ends as the guide says."""
 
     @abstractmethod
     def scale(self, number: int) -> None: ...
@@ -80,9 +85,10 @@ class Service(ABC):
     def run(self, commands: str) -> str:
         return self.shell.run(self.adapt(commands))
 
-    def _create_secret(self) -> None:
+    def _create_secrets(self) -> None:
         # The block's other commands build the images.
-        self.run(typed("docs/guide.md", "docker build").splitlines()[-1])
+        self.shell.run(typed("docs/guide.md", "docker build").splitlines()[-1])
+        self.shell.run(typed("docs/guide.md", "-out shop.pem"))
 
     def _switch_image(self) -> None:
         self._image, self._other_image = self._other_image, self._image
@@ -108,7 +114,7 @@ class Kubernetes(Service):
         return found
 
     def install(self) -> None:
-        self._create_secret()
+        self._create_secrets()
         self.run(RESTRICT_PODS)
         self.run(typed("docs/guide.md", "kubectl apply"))
         if self.kind == "statefulset":
@@ -126,9 +132,12 @@ class Kubernetes(Service):
         self.run("kubectl rollout undo statefulset/shop")
         self._await_rollout()
 
-    def roll_out_secret(self) -> None:
+    def roll_out_secrets(self) -> None:
         self.run(typed("docs/guide.md", "kubectl rollout restart"))
-        self._await_rollout()
+
+    def swap_certificate(self) -> None:
+        self.run(typed("docs/guide.md", "-out shop.pem"))
+        self.roll_out_secrets()
 
     def scale(self, number: int) -> None:
         self.wanted = number
@@ -191,7 +200,7 @@ class Compose(Service):
         return found
 
     def install(self) -> None:
-        self._create_secret()
+        self._create_secrets()
         self._write_image()
         self.run(self._up)
         self.run(typed("docs/guide.md", ">> .env"))
@@ -203,16 +212,16 @@ class Compose(Service):
 
     def roll_back(self) -> None:
         """The new replicas join the group, but fail their health check."""
-        old = {each.name for each in self.replicas()}
-        file = self.shell.directory / "compose.yaml"
-        good = file.read_text()
-        file.write_text(re.sub("start_period: .+", "retries: 2", good.replace("/readyz", "/missing")))
-        was_released = self.shell.succeeds(self.adapt(typed("docs/guide.md", "./release.sh")))
-        file.write_text(good)
-        if was_released or {each.name for each in self.replicas()} != old:
-            raise Halted("release.sh did not withdraw an unhealthy release")
+        self._release_in_vain("/missing", "retries: 2")
 
-    def roll_out_secret(self) -> None:
+    def swap_certificate(self) -> None:
+        self.run("mv shop.pem kept.pem\n" + typed("docs/guide.md", "-out shop.pem"))
+        printed = self._release_in_vain("/readyz", "start_period: 1m")
+        self.shell.run("mv kept.pem shop.pem")
+        if not re.search("replica.waiting .*certificate", printed):
+            raise Halted("release.sh did not show that the certificate was rejected")
+
+    def roll_out_secrets(self) -> None:
         self._replace_all()
 
     def scale(self, number: int) -> None:
@@ -238,6 +247,18 @@ class Compose(Service):
     def _write_image(self) -> None:
         file = self.shell.directory / "compose.yaml"
         file.write_text(re.sub("image: .+", f"image: {self._image}", file.read_text()))
+
+    def _release_in_vain(self, probed_path: str, patience: str) -> str:
+        """Release with this health check, and return what the script printed. Raises Halted unless it withdraws."""
+        old = {each.name for each in self.replicas()}
+        file = self.shell.directory / "compose.yaml"
+        good = file.read_text()
+        file.write_text(re.sub("start_period: .+", patience, good.replace("/readyz", probed_path)))
+        printed = self.run(typed("docs/guide.md", "./release.sh") + " 2>&1 || echo withdrawn")
+        file.write_text(good)
+        if not printed.endswith("withdrawn\n") or {each.name for each in self.replicas()} != old:
+            raise Halted("release.sh did not withdraw an unhealthy release")
+        return printed
 
     def _replace_all(self) -> None:
         self.run(typed("docs/guide.md", "./release.sh"))

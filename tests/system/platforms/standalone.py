@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shlex
 
 from bench.report import print_line
@@ -12,17 +13,15 @@ from tests.system.platforms.shell import Shell, wait
 from tests.system.year.datacenter import Halted
 
 NODES = "tenure-0.tenure:7101,tenure-1.tenure:7101,tenure-2.tenure:7101"
-SETTINGS = f"TENURE_CONNECT={NODES} TENURE_SECRET_FILE=/etc/tenure/node.secrets TENURE_TIMEOUT=120"
-IN_POD = f"kubectl exec tenure-0 -- env {SETTINGS}"
+IN_POD = f"kubectl exec tenure-0 -- env TENURE_CONNECT={NODES} TENURE_TIMEOUT=120"
 AWAIT_NODES = "kubectl rollout status statefulset/tenure"
 
 
 def _add_record(shell: Shell, name: str) -> bool:
     """Write a record under a lock, and return whether it is new."""
     program = f"""
-import os, pathlib, tenure
-secrets = dict(line.split(": ") for line in pathlib.Path(os.environ["TENURE_SECRET_FILE"]).read_text().splitlines())
-with tenure.connect(os.environ["TENURE_CONNECT"], secret=secrets, timeout=120) as coordinator:
+import tenure
+with tenure.connect(timeout=120) as coordinator:
     with tenure.Lock(coordinator, "check", lease_time=10, wait_time=120):
         print(coordinator.records.get({name!r}) is None)
         coordinator.records.put({name!r}, b"")
@@ -43,6 +42,7 @@ def nodes_on_kubernetes(shell: Shell) -> None:
     print_line("deploying the nodes")
     shell.run(RESTRICT_PODS)
     shell.run(typed("docs/security.md", "umask"))
+    shell.run(typed("docs/deployment.md", "umask"))
     shell.run(typed("docs/deployment.md", "kubectl create secret"))
     # The API server validates the policy, but this cluster does not enforce it.
     shell.run("kubectl apply -f - <<END\n" + typed("docs/deployment.md", "kind: NetworkPolicy") + "END")
@@ -73,11 +73,14 @@ def nodes_under_compose(shell: Shell, network: str) -> None:
     shell.variables["COMPOSE_PROJECT_NAME"] = network
     with (shell.directory / "deploy/compose.yaml").open("a") as file:
         file.write(f"networks: {{default: {{name: {network}, external: true}}}}\n")
-    up, status = typed("docs/deployment.md", "docker compose").splitlines()
+    shell.run(typed("docs/security.md", "umask"))
+    _, _, create = typed("docs/deployment.md", "umask").partition("\n")
+    shell.run(f"names=DNS:node-1,DNS:node-2,DNS:node-3\n{create}")
+    export, up, status = typed("docs/deployment.md", "docker compose").splitlines()
     try:
         # The image has already been built from the same file.
-        shell.run(up.replace("--build ", ""))
-        wait(lambda: shell.succeeds(status), "the nodes have a leader")
+        shell.run(f"{export}\n" + up.replace("--build ", ""))
+        wait(lambda: shell.succeeds(f"{export}\n{status}"), "the nodes have a leader")
     finally:
         shell.succeeds("docker compose -f deploy/compose.yaml down --timeout 0 --volumes")
 
@@ -85,14 +88,16 @@ def nodes_under_compose(shell: Shell, network: str) -> None:
 def leases_from_pods(shell: Shell) -> None:
     print_line("using Kubernetes Leases from two pods")
     lock = "lock report --connect kubernetes:// --timeout 60"
-    shell.run(f"kubectl run rival --image {LEASE_CLIENT} --command -- tini -- sleep infinity")
-    shell.run("kubectl wait pod/rival --for condition=Ready --timeout 5m")
-    attempt = f"kubectl exec rival -- tenure {lock} -- echo granted 2>&1 || true"
-    if "kind: Role" not in shell.run(attempt):
-        raise Halted("a pod without the Role was not told to apply it")
-
+    account = "--overrides " + shlex.quote(json.dumps({"spec": {"serviceAccountName": "tenure-leases"}}))
     shell.run("kubectl apply -f deploy/kubernetes/leases-role.yaml")
-    shell.run(f"kubectl run holder --image {LEASE_CLIENT} -- {lock} -- sleep infinity")
+    shell.run(f"kubectl run stranger --image {LEASE_CLIENT} --command -- tini -- sleep infinity")
+    shell.run(f"kubectl run rival --image {LEASE_CLIENT} {account} --command -- tini -- sleep infinity")
+    shell.run("kubectl wait pod/stranger pod/rival --for condition=Ready --timeout 5m")
+    attempt = f"kubectl exec rival -- tenure {lock} -- echo granted 2>&1 || true"
+    if "kind: Role" not in shell.run(attempt.replace("rival", "stranger")):
+        raise Halted("a pod with the default account was not told to use the Role")
+
+    shell.run(f"kubectl run holder --image {LEASE_CLIENT} {account} -- {lock} -- sleep infinity")
     holders = "kubectl get leases --output 'jsonpath={..holderIdentity}'"
     wait(lambda: "holder" in shell.run(holders), "`kubectl get leases` shows the holder")
     if "granted" in shell.run(attempt).splitlines():

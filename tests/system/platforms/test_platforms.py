@@ -45,7 +45,7 @@ def test_pause_includes_the_time_before_the_first_call_and_after_the_last(calls:
 
 @pytest.mark.quick
 def test_thirty_operations_include_all_that_need_no_operator() -> None:
-    assert set(draw(Random(1), list(OPERATIONS), 30)) == OPERATIONS.keys() - {"recover"}
+    assert set(draw(Random(1), list(OPERATIONS), 30)) == OPERATIONS.keys() - {"swap", "recover"}
 
 
 @pytest.mark.alone
@@ -59,6 +59,7 @@ def test_rollout_with_open_streams_keeps_the_group(tmp_path: Path) -> None:
 @pytest.mark.shows("N32", "N33")
 def test_documented_repairs_and_random_operations(tmp_path: Path) -> None:
     """This is one test, because two cores cannot carry two of the long runs at once."""
-    all_pass(tmp_path / "repairs", "statefulset recover", "standalone")
+    all_pass(tmp_path / "repairs", "statefulset swap recover", "standalone")
+    all_pass(tmp_path / "swap", "compose swap")
     for platform in PLATFORMS:
         all_pass(tmp_path / platform, f"{platform} --seed={first_seed()}")

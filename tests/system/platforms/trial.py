@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from base64 import b64encode
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -22,11 +23,14 @@ from tests.system.year.deployment import VOTERS
 from tests.system.year.ledger import append
 from tests.system.year.shop import POSTS
 
+# These say that the machine has stalled a process.
+STALL_WARNINGS = {"node.delayed", "loop.blocked"}
 
-def _ask(replica: Replica, path: str) -> Any:
+
+def _ask(replica: Replica, path: str, **headers: str) -> Any:
     """Return the replica's response, or None if there is none."""
     with suppress(*REQUEST_ERRORS):
-        return request(replica, "GET", path)
+        return request(replica, "GET", path, **headers)
     return None
 
 
@@ -39,13 +43,17 @@ class Trial:
         self.customers = Customers(service)
         self._pauses: defaultdict[str, list[float]] = defaultdict(list)
         self._failures: Counter[str] = Counter()
+        self._unexpected_warnings: list[str] = []
 
     def begin(self) -> None:
         wait(lambda: self.customers.post("/test/record"), "the group stores a record")
-        self.settle()
+        replica, *_ = self.settle()
+        login = b64encode(f"admin:{self.service.run('cat shop.password').strip()}".encode()).decode()
+        overview = partial(_ask, replica, "/tenure/api/overview", Authorization=f"Basic {login}")
+        wait(lambda: (overview() or {}).get("ready"), "the dashboard reaches the group")
 
     @contextmanager
-    def measuring(self, name: str) -> Iterator[None]:
+    def measuring(self, name: str, *, may_warn: bool) -> Iterator[None]:
         """Print what the operation in the ``with`` block has cost."""
         append(self.recorder.log, time.strftime("%X"), "====", name)
         began = time.monotonic()
@@ -60,6 +68,8 @@ class Trial:
             print_line(f"    failed requests: {len(failures)}, beginning with {failures[0]}")
         if warnings := Counter(self.recorder.warnings[earlier_warnings:]):
             print_line(f"    warnings: {', '.join(f'{times} {event}' for event, times in warnings.items())}")
+        if not may_warn and (unexpected := warnings.keys() - STALL_WARNINGS):
+            self._unexpected_warnings.append(f"{name} logged {', '.join(sorted(unexpected))}")
 
     def settle(self) -> list[Replica]:
         """Wait until exactly the wanted replicas run, and everything works. Returns them."""
@@ -119,13 +129,14 @@ class Trial:
 
     def report(self) -> list[str]:
         """Print the figures, and return the violations."""
-        print_line("\noperation   times  median pause  longest pause  failed requests")
+        print_line("\noperation        times  median pause  longest pause  failed requests")
         for name, pauses in sorted(self._pauses.items()):
             print_line(
-                f"{name:12}{len(pauses):5}{median(pauses):12.1f} s{max(pauses):13.1f} s{self._failures[name]:17}"
+                f"{name:17}{len(pauses):5}{median(pauses):12.1f} s{max(pauses):13.1f} s{self._failures[name]:17}"
             )
         ledger = self.recorder.ledger.read()
         terms = sum(map(len, ledger.terms.values()))
         print_line(f"{terms} grants of leases and {len(self.customers.accepted)} accepted orders were checked")
         harm = ledger.harm(self.customers.accepted, [])
-        return [f"{len(cases)} {kind}, such as {cases[0]}" for kind, cases in harm.items() if cases]
+        violations = [f"{len(cases)} {kind}, such as {cases[0]}" for kind, cases in harm.items() if cases]
+        return violations + self._unexpected_warnings
