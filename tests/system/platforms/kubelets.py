@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
-from tests.system.platforms.shell import Shell, cgroup_parent, wait
+from tests.system.platforms.shell import CPU_SHARES, Shell, cgroup_parent, wait
 
 PROGRAMS = ("etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubelet", "kubectl", "coredns")
 VOLUMES = [f"/var/volumes/{number}" for number in range(5)]
@@ -54,7 +54,7 @@ def _start(shell: Shell, network: str, name: str, options: str, script: str) -> 
     shell.run(
         f"docker run --detach --init --name {name} --hostname {name} --network {network} --cap-add NET_ADMIN "
         f"--env SUBNET --env GOGC=400 --tmpfs /run:exec --volume /var {volumes} {options} "
-        f"--cgroup-parent={cgroup_parent(shell)} tenure-test-machine:1 sh /cluster/{script}"
+        f"--cgroup-parent={cgroup_parent(shell)} --cpu-shares {CPU_SHARES} tenure-test-machine:1 sh /cluster/{script}"
     )
 
 

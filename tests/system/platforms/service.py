@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from tests.docs.markdown import typed
 from tests.system.platforms.images import RELEASES
 from tests.system.platforms.kubelets import RESTRICT_PODS
-from tests.system.platforms.shell import Shell, cgroup_parent, wait
+from tests.system.platforms.shell import CPU_SHARES, Shell, cgroup_parent, wait
 from tests.system.year.datacenter import Halted
 
 
@@ -180,7 +180,7 @@ class Compose(Service):
         self._project = shell.variables["COMPOSE_PROJECT_NAME"] = network
         override = {
             "networks": {"default": {"name": network, "external": True}},
-            "services": {"shop": {"cgroup_parent": cgroup_parent(shell)}},
+            "services": {"shop": {"cgroup_parent": cgroup_parent(shell), "cpu_shares": CPU_SHARES}},
         }
         (shell.directory / "compose.override.yaml").write_text(json.dumps(override))
         self._export, self._up = typed("docs/guide.md", "export SHOP_SECRET").splitlines()
@@ -218,7 +218,7 @@ class Compose(Service):
         self.run("mv shop.pem kept.pem\n" + typed("docs/guide.md", "-out shop.pem"))
         printed = self._release_in_vain("/readyz", "start_period: 1m")
         self.shell.run("mv kept.pem shop.pem")
-        if not re.search("replica.waiting .*certificate", printed):
+        if "certificate was rejected" not in printed:
             raise Halted("release.sh did not show that the certificate was rejected")
 
     def roll_out_secrets(self) -> None:

@@ -18,6 +18,8 @@ T = TypeVar("T")
 COMMAND_LIMIT_S = 600
 PATIENCE_S = 240
 POLL_S = 0.5
+# A container runs several processes, so on a busy machine it needs more than the default share of 1024.
+CPU_SHARES = 8192
 SUBNETS = [f"172.{number}" for number in range(31, 23, -1)]
 
 

@@ -24,7 +24,7 @@ from tests.system.year.ledger import append
 from tests.system.year.shop import POSTS
 
 # These say that the machine has stalled a process.
-STALL_WARNINGS = {"node.delayed", "loop.blocked"}
+STALL_WARNINGS = {"node.delayed", "raft.stalled", "loop.blocked"}
 
 
 def _ask(replica: Replica, path: str, **headers: str) -> Any:
@@ -69,7 +69,8 @@ class Trial:
         if warnings := Counter(self.recorder.warnings[earlier_warnings:]):
             print_line(f"    warnings: {', '.join(f'{times} {event}' for event, times in warnings.items())}")
         if not may_warn and (unexpected := warnings.keys() - STALL_WARNINGS):
-            self._unexpected_warnings.append(f"{name} logged {', '.join(sorted(unexpected))}")
+            excuse = ", but the machine also stalled its nodes" if "raft.stalled" in warnings else ""
+            self._unexpected_warnings.append(f"{name} logged {', '.join(sorted(unexpected))}{excuse}")
 
     def settle(self) -> list[Replica]:
         """Wait until exactly the wanted replicas run, and everything works. Returns them."""
