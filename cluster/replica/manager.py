@@ -125,7 +125,9 @@ class Manager:
             respond(replies.refused("this is the leader of another Raft group", "", again=True))
             return
         address = connection.hello.node_id
-        if offer.starting and self._raft.member_lists[0].voters:
+        before = self._offers.get(address)
+        was_accepted = before is not None and before.offer.started_at == offer.started_at
+        if offer.starting and not was_accepted and self._raft.member_lists[0].voters:
             # A replica that cannot be called can never vote, so a rollout must not count on it.
             self._call_back(address, partial(self._called_back, connection, offer, respond))
         else:

@@ -344,7 +344,8 @@ class Replica(NodeOwner):
         return self.processes.state.ready or self._contact.last_view is not None
 
     def _has_lost_managed_leader(self) -> bool:
-        return self.meta.voters > 0 and not self._contact.is_recent
+        knows_leader = self.node is not None and bool(self.node.leader())
+        return self.meta.voters > 0 and not self._contact.is_recent and not knows_leader
 
     async def _watch(self) -> None:
         """Ask a few replicas."""
@@ -367,6 +368,8 @@ class Replica(NodeOwner):
             otherwise = self._why_no_leader(survey)
             recovering = await self._survivor.advance(survey)
             self._wait(forming.refusal(survey) or recovering or otherwise)
+            # Asking many replicas all the time would take the CPU time that an election needs.
+            await sleep(self.env, LOOK_S * (len(survey.reports) // forming.ASK_ALL_UP_TO))
 
     async def _survey(self, more: Sequence[str] = ()) -> Survey:
         survey = await self._scout.look(self.report(), more, has_leader=self.view is not None)

@@ -29,10 +29,12 @@ SLOW_RETRIES: Final = 20
 """How often one search repeats its question to a listed replica that has responded before, and is now silent."""
 SAMPLE: Final = 3
 """How many replicas one look asks, so that its cost does not grow with the group."""
+RESAMPLE_S: Final = 4.0
+"""Among many replicas, the sample changes by one replica at most this often, because that needs a new connection."""
 SEARCH_CONCURRENCY: Final = 3
 """How many replicas a search asks at a time. If all ask all at once, answers time out and forming starts over."""
-BACK_OFF_FACTORS: Final = (4.0, 8.0)
-"""One of many replicas pauses for this many times as long as its search took, so that slow founders get fewer calls."""
+BACK_OFF_FACTOR: Final = 8.0
+"""One of many replicas pauses for up to this many times as long as its search took, to spare slow founders."""
 BACK_OFF_MAX_S: Final = 10.0
 """The founders need every replica's agreement, so one long pause delays them all."""
 REMEMBERED_MAX: Final = 1024
@@ -72,6 +74,7 @@ class Scout:
         self._listed_before: list[str] = []
         self._answered: list[str] = []
         self._sampled: list[str] = []
+        self._resample_at = 0.0
         self._callers: set[str] = set()
         self._second_group = ""
         self._second_group_until = 0.0
@@ -164,9 +167,11 @@ class Scout:
         return "" if found == address else f"the replica {found} responds there"
 
     def _sample(self, addresses: list[str]) -> list[str]:
-        """Among many replicas, only one is new in each sample, because it is likely to need a new connection."""
+        if self._env.clock() >= self._resample_at:
+            self._resample_at = self._env.clock() + RESAMPLE_S
+            del self._sampled[:1]
         is_large = len(addresses) > forming.ASK_ALL_UP_TO
-        again = [address for address in self._sampled[1:] if is_large and address in addresses]
+        again = [address for address in self._sampled if is_large and address in addresses]
         others = [address for address in addresses if address not in again]
         self._sampled = [*again, *self._env.random.sample(others, min(SAMPLE - len(again), len(others)))]
         return self._sampled
@@ -187,8 +192,9 @@ class Scout:
         survey = self._without_strangers(answers, known)
         self.back_off_s = 0.0
         if not survey.is_complete:
-            took_s = self._env.clock() - began
-            self.back_off_s = min(took_s * self._env.random.uniform(*BACK_OFF_FACTORS), BACK_OFF_MAX_S)
+            longest_s = min(BACK_OFF_FACTOR * (self._env.clock() - began), BACK_OFF_MAX_S)
+            # If all paused equally long, their handshakes would reach the new leader at once, and depose it.
+            self.back_off_s = self._env.random.uniform(longest_s / 4, longest_s)
         self._answered = list(survey.reports)
         self._found = list(dict.fromkeys([*survey.reports, *self._found]))[:REMEMBERED_MAX]
         # This replica may agree to addresses that it has not asked. It asks each when discovery stops listing it.

@@ -48,6 +48,7 @@ LOCK_FILE_CHECK_S: Final = 0.5
 START_TIMEOUT_S: Final = 2.0
 RETRY_S: Final = 0.05
 READY_POLL_S: Final = 0.01
+READY_POLL_MAX_S: Final = 0.25
 # How much longer than its own timeout a child process may take to report the end of its drain.
 CHILD_SLACK_S: Final = 0.5
 FAILURE_BACKOFF_S: Final = 2.0
@@ -108,6 +109,7 @@ class SharedNode:
         """
         await asyncio.shield(self._settled)
         until = self._env.clock() + ready_timeout_s
+        pause_s = READY_POLL_S
         while ready_timeout_s and not self.files.state.ready:
             if self._failure is not None:
                 raise self._failure
@@ -115,7 +117,9 @@ class SharedNode:
                 problem = self.files.state.problem or Unavailable("its node has not started", "see the log")
                 text = f"node {self.files.state.address or self._config.address} was not ready within"
                 raise type(problem)(f"{text} {ready_timeout_s:g} s: {problem.detail}", problem.hint)
-            await asyncio.sleep(READY_POLL_S)
+            await asyncio.sleep(pause_s)
+            # Many replicas that wait on one machine must leave the CPU to those that form the group.
+            pause_s = min(1.1 * pause_s, READY_POLL_MAX_S)
         self._refresh()
 
     def _refresh(self) -> None:
@@ -204,7 +208,8 @@ class SharedNode:
                     # The sibling that was to take over the node may have begun to close since the last call.
                     runner.begin_drain()
                 self._refresh()
-                pause_s = LOCK_FILE_CHECK_S if self.files.state.ready else RETRY_S
+                awaits_child = self._config.node_process and not self.files.state.ready
+                pause_s = RETRY_S if awaits_child else LOCK_FILE_CHECK_S
                 due = self._env.clock() + pause_s
                 await self._wakeup.sleep(pause_s)
                 if runner.node is not None:

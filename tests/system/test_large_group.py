@@ -32,12 +32,8 @@ sys.stdin.readline()
 """
 
 
-@pytest.mark.campaign
-@pytest.mark.shows("N36", "O33")
-@pytest.mark.timeout(900)
-@pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
-def test_fifty_replicas_form_one_group(tmp_path: Path, tls: bool) -> None:
-    """With ``-s``, this shows how long it takes until each has had a lock. On two cores, the aim is under a minute."""
+def form_one_group(tmp_path: Path, tls: bool) -> float:
+    """Start the replicas together, and return the seconds until each has had a lock. ``-s`` also shows the CPU time."""
     files = astuple(Authority(tmp_path).issue("shared", "127.0.0.1")) if tls else ()
     addresses = [f"127.0.0.1:{port}" for port in free_ports(REPLICAS)]
     with ExitStack() as stack:
@@ -57,5 +53,15 @@ def test_fifty_replicas_form_one_group(tmp_path: Path, tls: bool) -> None:
         for each in inputs:
             each.write(b"start\n")
         cluster_ids, tokens, used = zip(*(output.readline().split() for output in outputs), strict=True)
-        print_line(f"formed in {time.monotonic() - began:.1f} s, with {sum(map(float, used)):.1f} s of CPU time")
+        took_s = time.monotonic() - began
+        print_line(f"formed in {took_s:.1f} s, with {sum(map(float, used)):.1f} s of CPU time")
     assert (len(set(cluster_ids)), len(set(tokens))) == (1, REPLICAS)
+    return took_s
+
+
+@pytest.mark.campaign
+@pytest.mark.shows("N36", "O33")
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
+def test_fifty_replicas_form_one_group(tmp_path: Path, tls: bool) -> None:
+    form_one_group(tmp_path, tls)

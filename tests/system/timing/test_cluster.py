@@ -25,6 +25,7 @@ from tests.ext.wire.frames import renew, request
 from tests.ext.wire.test_queue import new_queue, reader_of
 from tests.support import eventually
 from tests.support.nodes import NodeGroup
+from tests.system.test_large_group import form_one_group
 
 __all__ = ["locks"]
 
@@ -164,3 +165,9 @@ def test_index_growth_is_incremental() -> None:
     assert table.lease_count == full + 4_900
     # Sum the three slowest operations, with a margin for machine noise. A full rehash would exceed it on its own.
     assert sum(sorted(took)[-3:]) < 12_000_000, f"{[ns / 1e6 for ns in sorted(took)[-5:]]} ms"
+
+
+@pytest.mark.shows("O33")
+@pytest.mark.timeout(900)
+def test_fifty_replicas_with_tls_have_each_had_a_lock_within_a_minute(tmp_path: Path) -> None:
+    assert form_one_group(tmp_path, tls=True) < 60
