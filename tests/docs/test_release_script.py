@@ -129,6 +129,7 @@ def test_all_replicas_return_if_the_group_has_no_leader_without_the_stopped_ones
 @pytest.mark.parametrize("faults", [{"INTERRUPT": "stop *"}, {"FAIL": "stop *"}, {"FAIL": "rm *"}], ids=str)
 def test_unfinished_release_keeps_all_data_and_says_how_to_finish(tmp_path: Path, faults: dict[str, str]) -> None:
     outcome = release(tmp_path, running=OLD, **faults)
-    assert (outcome.status, outcome.containers.keys()) == (1, OLD.keys() | NEW.keys())
+    assert outcome.status == 1
+    assert outcome.containers.keys() == (OLD | NEW).keys()
     assert outcome.containers.items() >= NEW.items()
     assert "release.sh 3" in outcome.printed
