@@ -333,11 +333,6 @@ async def open_client(
 
     pending = HandshakeStream(env, handshake, done, failed, tls=session_to(address, tls, server_name))
     deadline = env.clock() + timeout_s
-
-    def timeout_message() -> str:
-        step = "handshake with" if pending.connected else "connection to"
-        return f"the {step} {address} did not complete within {timeout_s:g} s"
-
     if tls is not None:
         tls.watch(env)
     try:
@@ -348,11 +343,12 @@ async def open_client(
         finally:
             timer.cancel()
         if connection is None:
-            raise TimeoutError(timeout_message()) if pending.reason is None else _failure(address, hello, pending)
+            raise asyncio.TimeoutError if pending.reason is None else _failure(address, hello, pending)
     except BaseException as error:
         _give_up(pending, outcome)
         if isinstance(error, asyncio.TimeoutError):
-            raise TimeoutError(timeout_message()) from None
+            step = "handshake with" if pending.connected else "connection to"
+            raise TimeoutError(f"the {step} {address} did not complete within {timeout_s:g} s") from None
         raise
     assert handshake.welcome is not None
     if hello.role == "replica":

@@ -73,12 +73,12 @@ class Dialer:
         if pending is not None:
             pending.close("no longer needed", abort=True)
 
-    def failed(self, pending: HandshakeStream, refused: Refused | None) -> None:
+    def failed(self, pending: HandshakeStream) -> None:
         """Handle a connection that closed before its handshake was complete."""
         if pending is not self._pending:
             return
         self.refused = None
-        if refused is None:
+        if (refused := pending.refused) is None:
             self._attempt_failed("peer.unreachable", f"during the handshake: {pending.reason}")
         elif refused.code in ROUTINE_CODES:
             self._attempt_failed("", "")

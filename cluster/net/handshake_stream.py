@@ -33,8 +33,8 @@ class HandshakeStream(Stream):
 
     - ``on_done(pending, rest)``: the handshake is complete, and ``rest`` is any data received after it. The callback
       must take over the socket.
-    - ``on_failed(pending, refused)``: the connection closed. If neither side rejected the other, ``refused`` is None
-      and ``reason`` has the cause.
+    - ``on_failed(pending)``: the connection closed. If neither side rejected the other, ``refused`` is None and
+      ``reason`` has the cause.
 
     Before that, ``on_claim(pending)`` is called when the other side has sent its identity but has not authenticated
     yet.
@@ -51,7 +51,7 @@ class HandshakeStream(Stream):
         env: Env,
         handshake: AcceptorHandshake | DialerHandshake,
         on_done: Callable[[HandshakeStream, bytes], None],
-        on_failed: Callable[[HandshakeStream, Refused | None], None],
+        on_failed: Callable[[HandshakeStream], None],
         on_claim: Callable[[HandshakeStream], None] | None = None,
         open_sockets: OpenSockets | None = None,
         tls: TlsSession | None = None,
@@ -151,7 +151,7 @@ class HandshakeStream(Stream):
         self.close(refused.text)
 
     def ended(self, reason: str) -> None:
-        self._on_failed(self, self.refused)
+        self._on_failed(self)
 
 
 class TlsLayer(asyncio.Protocol):

@@ -206,11 +206,11 @@ class Mesh(FrameSink):
         handshake = DialerHandshake(self.own_hello(), self._secrets.of_role("peer"), nonce, expect=dialer.peer)
         session = session_to(dialer.address, self._tls)
 
-        def failed(pending: HandshakeStream, refused: Refused | None) -> None:
-            dialer.failed(pending, refused)
+        def failed(pending: HandshakeStream) -> None:
+            dialer.failed(pending)
             # A "removed from the group" error stops this node permanently, so trust it only from an authenticated peer.
-            if refused is not None and refused.code == "removed" and handshake.other is not None:
-                self.on_removed(dialer.peer, refused.text)
+            if pending.refused is not None and pending.refused.code == "removed" and handshake.other is not None:
+                self.on_removed(dialer.peer, pending.refused.text)
 
         return HandshakeStream(self._env, handshake, self.adopt, failed, open_sockets=self._open_sockets, tls=session)
 

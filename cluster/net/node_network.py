@@ -163,12 +163,12 @@ class NodeNetwork(Mesh):
         self._clients.pop(connection, None)
         logger.debug("client.disconnected id=%d reason=%s", connection.id, connection.reason)
 
-    def _handshake_failed(self, pending: HandshakeStream, refused: Refused | None) -> None:
+    def _handshake_failed(self, pending: HandshakeStream) -> None:
         self._pending_handshakes.leave(pending)
         self.unclaimed(pending)
         who = pending.other
         name = "-" if who is None else f"{who.role}:{who.node_id}"
-        if refused is None:
+        if (refused := pending.refused) is None:
             logger.debug("handshake.ended who=%s reason=%s", name, pending.reason)
         elif refused.code in ROUTINE_CODES:
             logger.debug("handshake.redundant who=%s code=%s", name, refused.code)

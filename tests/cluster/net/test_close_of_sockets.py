@@ -37,7 +37,7 @@ def test_cancelled_dial_is_not_tracked_as_open() -> None:
         handshake = DialerHandshake(
             Hello("peer", "127.0.0.1:1", b"i" * 16), [], env.entropy(NONCE_BYTES), expect="127.0.0.1:2"
         )
-        pending = HandshakeStream(env, handshake, _never, lambda pending, refused: None, open_sockets=open_sockets)
+        pending = HandshakeStream(env, handshake, _never, lambda pending: None, open_sockets=open_sockets)
         pending.close("not needed any more", abort=True)
         transport = Closed()
         pending.connection_made(transport)
