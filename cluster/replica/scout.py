@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
+from functools import partial
 from typing import Final
 
 from tenure.cluster.client.link.connector import Connector
@@ -64,7 +65,7 @@ class Scout:
 
     def __init__(self, env: Env, config: NodeConfig, connector: Connector, tls: Credentials | None) -> None:
         self._env = env
-        self._connector = connector
+        self._ask_nodes = partial(ask_nodes, env, connector, "replica")
         self._links = KeptLinks()
         self._authenticates = bool(config.secrets) or tls is not None
         self._discovery = None if config.discover is None else Discovery(config.discover, tls, config.listen.host)
@@ -135,14 +136,7 @@ class Scout:
 
     async def ask(self, me: str, addresses: Iterable[str], enough: Callable[[NodeStatus], bool] = _never) -> Survey:
         """Wait for all answers, or only until one is ``enough``."""
-        return self._survey_of(await self._ask_nodes(me, addresses, enough, None))
-
-    async def _ask_nodes(
-        self, me: str, addresses: Iterable[str], enough: Callable[[NodeStatus], bool], concurrency: int | None
-    ) -> NodeAnswers:
-        return await ask_nodes(
-            self._env, self._connector, "replica", me, addresses, RESPONSE_TIMEOUT_S, enough, concurrency, self._links
-        )
+        return self._survey_of(await self._ask_nodes(me, addresses, RESPONSE_TIMEOUT_S, enough, links=self._links))
 
     def _survey_of(self, answers: NodeAnswers) -> Survey:
         statuses = {address: answer for address, answer in answers.items() if isinstance(answer, NodeStatus)}
@@ -159,8 +153,7 @@ class Scout:
     async def why_unreachable(self, me: str, address: str) -> str:
         """Call the replica that advertises ``address``, and return what went wrong, or an empty string."""
         # Only a new connection shows that the other nodes can open one.
-        answers = await ask_nodes(self._env, self._connector, "replica", me, [address], RESPONSE_TIMEOUT_S)
-        survey = self._survey_of(answers)
+        survey = self._survey_of(await self._ask_nodes(me, [address], RESPONSE_TIMEOUT_S))
         if address in survey.errors:
             return str(survey.errors[address]) or "no response"
         found = survey.reports[address].address
@@ -259,7 +252,7 @@ class Scout:
         return set(self._discovery.addresses) != set(self.listed)
 
     async def _ask_in_turns(self, me: str, addresses: list[str], enough: Callable[[NodeStatus], bool]) -> NodeAnswers:
-        return await self._ask_nodes(me, addresses, enough, SEARCH_CONCURRENCY)
+        return await self._ask_nodes(me, addresses, RESPONSE_TIMEOUT_S, enough, SEARCH_CONCURRENCY, self._links)
 
     def _without_strangers(self, answers: NodeAnswers, known: Collection[str]) -> Survey:
         """A replica that discovery has never listed only counts if it has a group."""
