@@ -44,9 +44,10 @@ def run_once(process: tenure.Coordinator, work: Callable[[], object], max_leader
             work()
         except KeyError as error:
             observer.ended(lease, Outcome.FAILED, error)
+            observer.leave(orderly=False)
         else:
             observer.ended(lease, Outcome.COMPLETED)
-    observer.leave()
+            observer.leave()
 
 
 def fail_in_a_new_process(fleet: Fleet, node_id: str, max_leaders: int = 1) -> None:
@@ -436,6 +437,6 @@ def test_a_migration_that_kills_its_process_is_reported(fleet: Fleet, end: str) 
         assert fleet.problems() == ["election/v2:failing"]
         if end == "applied":
             report.applied()
-        report.leave(orderly=True)
+        report.leave()
         fleet.advance(2)
     assert fleet.problems() == []

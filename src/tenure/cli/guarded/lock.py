@@ -359,7 +359,7 @@ async def run_under_lease(bid: Bid, lease: AsyncLease, args: argparse.Namespace,
     outcome = _outcome(command, status)
     await bid.campaign.end_term(lease, failed=outcome is Outcome.FAILED)
     bid.observer.ended(lease, outcome, ChildProcessError(f"the command exited with status {status}"))
-    bid.observer.leave()
+    bid.observer.leave(orderly=outcome is not Outcome.FAILED)
     # Release the lease only now that all of the command's processes have exited.
     try:
         await lease.release(outcome)

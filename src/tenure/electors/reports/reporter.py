@@ -443,7 +443,7 @@ class RunObserver:
     def blocked(self, error: BaseException) -> None:
         """Called when asking for the lease raises."""
 
-    def leave(self, *, orderly: bool = False) -> None:
+    def leave(self, *, orderly: bool = True) -> None:
         """Called when a latch stops competing."""
 
 
@@ -513,7 +513,6 @@ class ElectionReporter(RunObserver):
         if on_step_down is not None:
             call_soon = asyncio.get_running_loop().call_soon_threadsafe
             self._on_step_down = lambda token, aside_s: call_soon(on_step_down, token, aside_s)
-        self._orderly = True
         self._messages: dict[Callable[..., object], str] = {}
         self._last_token = self._progressed_token = 0
         self._failing_keys: set[str] = set()
@@ -548,7 +547,6 @@ class ElectionReporter(RunObserver):
         if (writer := self._writer) is None:
             return
         token = self._last_token = lease.token
-        self._orderly = True
         self._change(_LocalEntry.begin_term, token, lease.slot, lease.node_id, lease._state.choice)
         if self._on_step_down is not None:
             writer.post(writer.watch, lease.name, token, partial(self._on_step_down, token))
@@ -556,10 +554,9 @@ class ElectionReporter(RunObserver):
     def ended(self, lease: AnyLease, outcome: Outcome, error: BaseException | None = None) -> None:
         if (writer := self._writer) is None:
             return
-        self._orderly = outcome is not Outcome.FAILED and not (isinstance(error, SystemExit) and error.code)
-        if not self._orderly and error is not None:
-            self.raised(error)
-        if not self._orderly:
+        if outcome is Outcome.FAILED or (isinstance(error, SystemExit) and error.code):
+            if error is not None:
+                self.raised(error)
             end = "failed"
         elif outcome is Outcome.LOST:
             end = "lost"
@@ -641,9 +638,9 @@ class ElectionReporter(RunObserver):
             self._failing_keys.discard(key)
             self._change(_LocalEntry.clear_key, key)
 
-    def leave(self, *, orderly: bool = False) -> None:
-        """Stop taking part. If the last period of leadership failed, this counts as dying, unless it is ``orderly``."""
+    def leave(self, *, orderly: bool = True) -> None:
+        """Stop taking part. Unless that is ``orderly``, it counts as dying."""
         for method in list(self._messages):
             self._set_message(method, "")
-        self._change(_LocalEntry.leave, orderly or self._orderly)
+        self._change(_LocalEntry.leave, orderly)
         self._writer = None
