@@ -34,12 +34,18 @@ def fail(argument: object) -> float:
         ("redis://:p@ss@cache is down", "redis://:***@cache is down"),
         ("host=db Password=hunter2 user=app", "host=db Password=*** user=app"),
         ("https://api:443/v1?api_key=hunter2&page=2", "https://api:443/v1?api_key=***&page=2"),
+        ("Settings(password='hunter 2', user='app')", "Settings(password=***, user='app')"),
+        ('token="hunter\\"2" is wrong', "token=*** is wrong"),
+        ("{'user': 'app', 'password': 'hunter2'}", "{'user': 'app', 'password': ***}"),
+        ("truncated: password='hunt", "truncated: password=***"),
+        ("smtp://bob@example.com:hunter2@mail is down", "smtp://bob@example.com:***@mail is down"),
+        ("cannot reach redis://app@cache:6379", "cannot reach redis://app@cache:6379"),
         ("truncated: redis://app:hunt", "truncated: redis://app:***"),
         ("redis://app:" + "hunter2" * 500 + "@cache is down", "redis://app:***@cache is down"),
         ("cannot reach redis://cache:6379", "cannot reach redis://cache:6379"),
         ("cannot reach http://[::1]:80", "cannot reach http://[::1]:80"),
     ],
-    ids=range(7),
+    ids=range(13),
 )
 def test_passwords_are_masked(text: str, masked: str) -> None:
     assert error_text(text) == masked
@@ -77,6 +83,7 @@ def test_errors_of_supervisors_scorers_and_commands_are_masked(capsys: pytest.Ca
 def test_arguments_and_exceptions_cannot_forge_a_line(line_break: str, caplog: pytest.LogCaptureFixture) -> None:
     text = f"a{line_break}forged"
     error = OSError(f"{MESSAGE} {text}")
+    vars(error)["__notes__"] = [text]
     logs.Logger("tenure.test").error("job.failed id=%s token=%d error=%r", text, 7, error, exc_info=error)
     lines = logging.Formatter().format(caplog.records[0]).splitlines()
     assert lines[0].startswith(f"job.failed id={repr(text)[1:-1]} token=7 ")

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import itertools
 import logging
 import queue
 import re
@@ -27,6 +28,10 @@ EXIT_S: Final = 1.5
 # Limits on log messages about unauthenticated connections. See ``LogThrottle``.
 REPEAT_INTERVAL_S: Final = 60.0
 DISTINCT_MESSAGES_MAX: Final = 256
+# The parts of a traceback that Python writes itself.
+_FRAME: Final = re.compile(
+    r'[ |]+File "|\n(The above exception|During handling)| +\+| +\| (Exception Group )?Traceback'
+)
 
 
 class _LoggingThreadState(threading.local):
@@ -88,7 +93,7 @@ def _sanitized(record: logging.LogRecord) -> logging.LogRecord:
         record.args = tuple(map(_safe_argument, record.args))
     if record.exc_info:
         # Formatters use this text instead of formatting the exception again.
-        record.exc_text = "".join(map(_safe_part, traceback.format_exception(*record.exc_info))).rstrip("\n")
+        record.exc_text = _safe_traceback(traceback.format_exception(*record.exc_info))
     return record
 
 
@@ -105,12 +110,16 @@ def _safe_argument(value: object) -> object:
     return value if safe == text else safe
 
 
-def _safe_part(part: str) -> str:
-    """Mask an exception's message in a traceback, and indent its further lines. Frames stay as they are."""
-    if re.match(r'[ |]+File "|\n(The above exception|During handling)', part):
-        return part
-    lines = error_text(part.removesuffix("\n"), None).splitlines()
-    return "\n  ".join(str(_safe_argument(line)) for line in lines) + "\n"
+def _safe_traceback(parts: list[str]) -> str:
+    """Mask each exception's message and notes, and indent all but their first line. Frames stay as they are."""
+    text = ""
+    for is_frame, group in itertools.groupby(parts, lambda part: bool(_FRAME.match(part))):
+        if is_frame:
+            text += "".join(group)
+        else:
+            lines = error_text("".join(group), None).splitlines()
+            text += "\n  ".join(str(_safe_argument(line)) for line in lines) + "\n"
+    return text.rstrip("\n")
 
 
 class Stack:

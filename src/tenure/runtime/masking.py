@@ -8,9 +8,13 @@ from typing import Final
 ERROR_MAX_CHARACTERS: Final = 300
 
 # The first match takes the whole word, so that hostile text cannot make the search quadratic.
-_AFTER_USER: Final = re.compile(r"(://[^\s:/@[]*:)(\S+)")
+_AFTER_USER: Final = re.compile(r"(://[^\s:/[]*:)(\S+)")
 _PORT: Final = re.compile(r"\d+(?:\W|$)")
-_PARAMETER: Final = re.compile(r"((?:password|passwd|pwd|secret|token|key)=)[^\s&;'\"]+", re.IGNORECASE)
+_PARAMETER: Final = re.compile(
+    r"""((?:password|passwd|pwd|secret|token|key) (?: = | ['"]:\ ?(?=['"]) ))  # A keyword, or a key of a dictionary.
+    (?: '(?:[^'\\]|\\.)*'? | "(?:[^"\\]|\\.)*"? | [^\s&;'"]+ )""",
+    re.IGNORECASE | re.VERBOSE,
+)
 
 
 def error_text(text: str, limit: int | None = ERROR_MAX_CHARACTERS) -> str:
