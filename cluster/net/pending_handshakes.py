@@ -11,6 +11,8 @@ from tenure.runtime.env import Timer
 
 # Long enough for the two round trips of a handshake on a local network.
 GRACE_S: Final = 0.05
+# Strangers must not take the file descriptors of an application that embeds the node.
+DESCRIPTOR_SHARE: Final = 1 / 8
 
 
 class PendingHandshakes:
@@ -30,10 +32,11 @@ class PendingHandshakes:
 
     def enter(self, pending: HandshakeStream) -> None:
         self._since[pending] = self._env.clock()
-        if len(self._since) > UNAUTHENTICATED_MAX:
+        most = min(UNAUTHENTICATED_MAX, DESCRIPTOR_SHARE * self._env.descriptor_limit())
+        if len(self._since) > most:
             oldest = next(iter(self._since))
             self.leave(oldest)
-            oldest.close(f"more than {UNAUTHENTICATED_MAX} connections are unauthenticated", abort=True)
+            oldest.close(f"more than {most:.0f} connections are unauthenticated", abort=True)
         if self._timer is None:
             self._timer = self._env.call_later(HANDSHAKE_TIMEOUT_S, self._sweep)
 

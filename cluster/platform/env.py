@@ -16,7 +16,14 @@ from tenure.cluster._file import SyncedWrites
 from tenure.cluster.platform.files import RealDisk
 from tenure.cluster.platform.ports import Disk, Listener, SyncThread
 from tenure.cluster.platform.resolver import Resolver
-from tenure.cluster.platform.sockets import SocketListener, is_local, open_sockets, set_options, source_address
+from tenure.cluster.platform.sockets import (
+    SocketListener,
+    descriptor_limit,
+    is_local,
+    open_sockets,
+    set_options,
+    source_address,
+)
 from tenure.runtime import logs
 from tenure.runtime.address import Address
 from tenure.runtime.env import LoopEnv
@@ -148,6 +155,9 @@ class RealEnv(LoopEnv):
 
     def is_local(self, host: str) -> bool:
         return is_local(host)
+
+    def descriptor_limit(self) -> float:
+        return descriptor_limit()
 
     def source_address(self, host: str) -> str:
         return source_address(host)

@@ -155,6 +155,7 @@ class RealDisk:
 
     def __init__(self, directory: str) -> None:
         self._directory = directory
+        self._sample = ("", 0, b"")
         refuse_interrupted_recovery(directory)
         create_directory(directory)
         self._lock = LockedFile(self._path(self.LOCK_NAME))
@@ -209,10 +210,13 @@ class RealDisk:
         room = os.statvfs(self._directory)
         return room.f_blocks * room.f_frsize
 
-    def was_replaced(self, name: str, file: File) -> bool:
+    def was_replaced(self, name: str, file: File, final: range) -> bool:
         assert isinstance(file, RealFile)
         marker = self._path(self.REPLACED_NAME)
-        if file.is_at(self._path(name)):
+        sampled, offset, sample = self._sample
+        self._sample = (name, final.start, file.pread(len(final), final.start))
+        is_overwritten = sampled == name and file.pread(len(sample), offset) != sample
+        if file.is_at(self._path(name)) and not is_overwritten:
             return os.path.exists(marker)
         # Otherwise another worker, or a supervisor, would start the node from whatever is there now.
         with contextlib.suppress(OSError):

@@ -24,6 +24,10 @@ class InUse(UsageError):
     """Another process has the address or the data directory."""
 
 
+class DataReplaced(CoordinationError):
+    """The data directory was deleted or replaced while a node was using it."""
+
+
 class Listener(Protocol):
     """A listening socket. ``address`` has the port that was actually bound, even if port 0 was requested."""
 
@@ -59,8 +63,11 @@ class Disk(Protocol):
     def sync_directory(self) -> None: ...
     def free_bytes(self) -> int: ...
     def total_bytes(self) -> int: ...
-    def was_replaced(self, name: str, file: File) -> bool:
-        """Return whether ``name`` no longer leads to the open ``file``. The directory remembers that from then on."""
+    def was_replaced(self, name: str, file: File, final: range) -> bool:
+        """Return whether ``name`` no longer leads to the open ``file``, or someone else has overwritten that.
+
+        The bytes at the offsets ``final`` must be the same at the next call. The directory remembers a replacement.
+        """
 
     def close(self) -> None: ...
 
@@ -116,6 +123,9 @@ class Env(Timers, Protocol):
 
     def is_local(self, host: str) -> bool:
         """Return whether this IP address belongs to this machine, in this network namespace."""
+
+    def descriptor_limit(self) -> float:
+        """Return how many files and sockets this process may have open."""
 
     def source_address(self, host: str) -> str:
         """Return the local IP address that reaches this IP address, or "" if there is no route. Nothing is sent."""

@@ -3,7 +3,7 @@
 The event loops' own servers are not robust enough. uvloop closes its listener permanently after an unexpected error,
 and resets incoming connections while descriptors are exhausted. asyncio logs an error for every failed accept, many
 times per second. This listener leaves connections in the backlog instead. It also keeps some descriptors in reserve,
-for the application that embeds the node, and because a node stops if its journal cannot open the next file.
+because a node stops if its journal cannot open the next file.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import contextlib
 import errno
 import ipaddress
 import logging
+import math
 import os
 import resource
 import socket
@@ -30,7 +31,7 @@ LOG_INTERVAL_S: Final = 60.0
 # How often to check that a Unix socket's file still exists, because temp directory cleaners may delete it.
 PATH_CHECK_S: Final = 0.5
 ACCEPTS_PER_TURN: Final = 64
-RESERVED_DESCRIPTORS: Final = 256
+RESERVED_DESCRIPTORS: Final = 32
 KEEPALIVE_IDLE_S: Final = 15
 KEEPALIVE_INTERVAL_S: Final = 5
 KEEPALIVE_PROBES: Final = 3
@@ -105,16 +106,21 @@ def allow_descriptors(wanted: int) -> None:
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
+def descriptor_limit() -> float:
+    limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return math.inf if limit == resource.RLIM_INFINITY else limit
+
+
 def _check_descriptor_reserve(any_descriptor: int) -> None:
     """Raise OSError if only the reserved file descriptors are left.
 
     The system always assigns the lowest free descriptor, so the number of a new one shows how many are in use.
     """
-    limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    limit = descriptor_limit()
     next_free = os.dup(any_descriptor)
     os.close(next_free)
-    if limit != resource.RLIM_INFINITY and next_free >= limit - min(RESERVED_DESCRIPTORS, limit // 4):
-        raise OSError(errno.EMFILE, "the remaining file descriptors are reserved for the application and the journal")
+    if next_free >= limit - min(RESERVED_DESCRIPTORS, limit / 4):
+        raise OSError(errno.EMFILE, "the remaining file descriptors are reserved for the journal and the peers")
 
 
 def open_sockets(address: Address, hosts: list[str], backlog: int) -> list[socket.socket]:

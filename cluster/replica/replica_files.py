@@ -25,7 +25,7 @@ from typing import Any, Final
 from tenure.cluster.config import NodeConfig
 from tenure.cluster.platform import machine
 from tenure.cluster.platform.files import LockedFile, create_directory, refuse_interrupted_recovery
-from tenure.cluster.platform.ports import InUse
+from tenure.cluster.platform.ports import DataReplaced, InUse
 from tenure.cluster.replica.processes import Observations, Processes, ReplicaState
 from tenure.cluster.storage.storage import guarded
 from tenure.runtime import logs
@@ -43,7 +43,7 @@ NOTE_BYTES: Final = 8192
 _TEXT_MAX: Final = 600
 _ERRORS: Final = {
     kind.__name__: kind
-    for kind in (CoordinationError, UsageError, InUse, Unavailable, AuthenticationError, ProtocolError)
+    for kind in (CoordinationError, UsageError, InUse, DataReplaced, Unavailable, AuthenticationError, ProtocolError)
 }
 
 

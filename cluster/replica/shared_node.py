@@ -21,7 +21,7 @@ from tenure.cluster.net.discovery import Discovery
 from tenure.cluster.net.tls import Credentials
 from tenure.cluster.platform.ancestors import joined_ancestor, marking_children
 from tenure.cluster.platform.env import RealEnv
-from tenure.cluster.platform.ports import Connection, Env, Hello, InUse, Welcome
+from tenure.cluster.platform.ports import Connection, DataReplaced, Env, Hello, InUse, Welcome
 from tenure.cluster.platform.wakeup import Wakeup
 from tenure.cluster.replica.delay import DelayMeter
 from tenure.cluster.replica.drain import check_drain_timeout
@@ -227,6 +227,9 @@ class SharedNode:
         self.files.publish(**changes)
 
     def _back_off(self) -> float:
+        if isinstance(self._failure, DataReplaced):
+            # The restore may yet delete the marker in the directory, and the node would then start from an old copy.
+            return float("inf")
         pause_s = self._backoff_s
         self._backoff_s = min(2 * pause_s, FAILURE_BACKOFF_MAX_S)
         return pause_s

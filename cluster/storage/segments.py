@@ -36,6 +36,8 @@ from tenure.runtime import logs
 SEGMENT_BYTES: Final = 8 << 20
 # The number of segments to preallocate once the first one is full. At full load they last about half a second.
 SEGMENTS_AHEAD: Final = 4
+# An older copy that overwrites a segment lacks the latest records, and so differs in this many of their last bytes.
+SAMPLE_BYTES: Final = 512
 
 PREFIX: Final = "journal-"
 NEW: Final = ".new"
@@ -240,7 +242,9 @@ class SegmentLog(SegmentLogFields):
         """Return whether records go to a file that the next start would not find. May raise OSError."""
         for segment in reversed(self._segments):
             if segment.file is not None:
-                return self._disk.was_replaced(segment.name, segment.file)
+                end = min(segment.used, r.offset_of(segment.header, self.settled))
+                latest = range(max(r.HEADER_BYTES, end - SAMPLE_BYTES), end)
+                return self._disk.was_replaced(segment.name, segment.file, latest)
         return False
 
     def close(self) -> None:

@@ -9,7 +9,7 @@ from contextlib import closing, contextmanager
 from dataclasses import replace
 from typing import Any, Final, Literal, NamedTuple
 
-from tenure.cluster.platform.ports import Disk, Env, InUse
+from tenure.cluster.platform.ports import DataReplaced, Disk, Env, InUse
 from tenure.cluster.protocol.status import LogEnd
 from tenure.cluster.storage import meta as meta_file
 from tenure.cluster.storage import segments as segment_files
@@ -230,10 +230,10 @@ def _open_files(env: Env, disk: Disk, directory: str, synced: bool, segment_byte
         with guarded(directory):
             was_replaced = files.was_replaced()
         if was_replaced:
-            raise CoordinationError(
+            raise DataReplaced(
                 f"data directory {directory!r} was deleted or replaced while its node was running, so it lacks writes "
                 "that the node has confirmed",
-                "move it aside and start with an empty one if the other nodes have a majority; "
+                "move it aside and restart with an empty one if the other nodes have a majority; "
                 f"otherwise see '{program()} recover --help'",
             )
 

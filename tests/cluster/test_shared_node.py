@@ -270,6 +270,29 @@ def replace_files(data: Path, copy: Path) -> None:
 
 
 @pytest.mark.shows("O32")
+def test_node_stays_stopped_when_the_restore_deletes_the_marker(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(shared_node, "FAILURE_BACKOFF_S", 0.0)
+    with site.joined() as coordinator:
+        copy = shutil.copytree(site.data, site.directory / "copy")
+        assert coordinator.acquire("job", lease_time=600) is not None
+        replace_directory(site.data, copy)
+        marker = site.data / "replaced"
+        eventually(marker.exists, BACK_WITHIN_S, "the node notices")
+        marker.unlink()
+
+        def has_stopped() -> bool:
+            try:
+                coordinator.records.get("key", timeout=0.5)
+            except tenure.CoordinationError:
+                return True
+            return False
+
+        eventually(has_stopped, BACK_WITHIN_S, "the node stops")
+        with pytest.raises(tenure.CoordinationError, match="was deleted or replaced"):
+            coordinator.acquire("job", timeout=3)
+
+
+@pytest.mark.shows("O32")
 @pytest.mark.parametrize("restore", [replace_directory, replace_files])
 def test_replaced_data_stops_the_node_in_every_process(site: Site, restore: Callable[[Path, Path], None]) -> None:
     """Neither the deleted journal nor the old copy may confirm a write."""

@@ -71,11 +71,11 @@ loop.close()
 """
 
 
-def _run_short(program: str, loop: str) -> str:
+def _run_short(program: str, argument: str) -> str:
     """Run the program in a subprocess, because the descriptor limit is process-wide, and return its output."""
     root = Path(__file__).resolve().parents[3]
     done = subprocess.run(
-        [sys.executable, "-c", program, loop],
+        [sys.executable, "-c", program, argument],
         cwd=root,
         env={**os.environ, "PYTHONPATH": os.pathsep.join([str(root), str(root / "src")])},
         capture_output=True,
@@ -103,6 +103,7 @@ from tenure.runtime.address import Address
 from tenure.cluster.platform.env import RealEnv
 from tenure.runtime.env import new_loop
 from tenure.cluster.net import open_client, pending_handshakes
+from tenure.cluster.platform.sockets import RESERVED_DESCRIPTORS
 from tests.cluster.net.support import SECRET, Node, addresses, client, until
 
 logging.basicConfig(level=logging.DEBUG, stream=sys.stdout, format="%(message)s")
@@ -119,14 +120,11 @@ async def main(env):
     spare = [os.dup(0) for _ in range(4)]
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (1024, hard))
-    while os.dup(0) < 1024 - 256 - 8:
+    while os.dup(0) < 1024 - RESERVED_DESCRIPTORS - 8:
         pass
     for caller in silent:
         caller.connect_ex((at.host, at.port))
     await until(lambda: 0 < len(node.net._pending_handshakes) < 20, "there is room for a few only")
-    # uvloop opens a descriptor of its own for the first connection.
-    for descriptor in [os.dup(0) for _ in range(255)]:
-        os.close(descriptor)
     for descriptor in spare:
         os.close(descriptor)
     for number in range(3):
@@ -151,8 +149,54 @@ loop.close()
 @pytest.mark.parametrize("loop", ["fast", "plain"])
 @pytest.mark.shows("E14")
 def test_unauthenticated_connections_are_evicted_when_descriptors_run_out(loop: str) -> None:
-    """A legitimate client must not have to wait for the idle handshakes to time out, and the application keeps room."""
+    """A legitimate client must not have to wait for the idle handshakes to time out."""
     lines = _run_short(_IDLE_CONNECTION_FLOOD, loop).splitlines()
     assert "SERVED" in lines
     assert sum("low on file descriptors" in line for line in lines) >= 10
     assert sum(line.startswith("listener.paused") for line in lines) < 100
+
+
+_CROWDING = """
+import asyncio, os, resource, subprocess, sys
+
+from tenure.runtime.address import Address
+from tenure.cluster.platform.env import RealEnv
+from tenure.cluster.net import open_client, pending_handshakes
+from tests.cluster.net.support import SECRET, Node, addresses, client, until
+
+STRANGER = '''
+import socket, sys
+held = [socket.create_connection(("127.0.0.1", int(sys.argv[1]))) for _ in range(1000)]
+print(flush=True)
+sys.stdin.read()
+'''
+pending_handshakes.HANDSHAKE_TIMEOUT_S = 1000.0
+
+async def main(env):
+    (name,) = addresses(1)
+    node = Node(env, name)
+    await node.net.start()
+    at = Address.parse(name)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (1024, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
+    while os.dup(0) < int(sys.argv[1]):
+        pass
+    command = [sys.executable, "-c", STRANGER, str(at.port)]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as stranger:
+        await asyncio.to_thread(stranger.stdout.readline)
+        connection, _ = await open_client(env, at, client(), [SECRET], 30.0)
+        print(len(node.net._pending_handshakes), 1024 - len(os.listdir("/dev/fd")))
+    connection.close()
+    await node.stop()
+
+loop = asyncio.new_event_loop()
+loop.run_until_complete(main(RealEnv(loop)))
+loop.close()
+"""
+
+
+@pytest.mark.parametrize("in_use", [20, 800])
+@pytest.mark.shows("O29")
+def test_strangers_get_an_eighth_of_the_descriptors_and_a_client_is_still_served(in_use: int) -> None:
+    strangers, free = map(int, _run_short(_CROWDING, str(in_use)).split())
+    assert 0 < strangers <= 1024 // 8
+    assert free > 1024 - in_use - 1024 // 8 - 16

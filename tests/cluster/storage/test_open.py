@@ -6,6 +6,7 @@ import asyncio
 import errno
 import os
 import random
+import shutil
 import signal
 import stat
 import subprocess
@@ -290,6 +291,24 @@ def test_io_error_on_open_is_reported_with_cause() -> None:
 
 
 # On a real disk.
+
+
+@pytest.mark.shows("O32")
+def test_copy_that_overwrites_the_open_files_is_noticed(tmp_path: Path, env: RealEnv) -> None:
+    storage = open_storage(env, str(tmp_path / "data"), "process", segment_bytes=4 * SEGMENT_BYTES)
+
+    def write(index: int) -> None:
+        storage.journal.add(*entries(index, index)[0])
+        storage.journal.sync(lambda: None)
+        storage.check_in_place()
+
+    write(1)
+    shutil.copytree(tmp_path / "data", tmp_path / "copy")
+    write(2)
+    shutil.copytree(tmp_path / "copy", tmp_path / "data", dirs_exist_ok=True)
+    with pytest.raises(CoordinationError, match="was deleted or replaced"):
+        write(3)
+    storage.close()
 
 
 def test_data_survives_restart(tmp_path: Path, env: RealEnv) -> None:

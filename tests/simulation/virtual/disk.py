@@ -309,7 +309,7 @@ class _Mount:
         if ends:
             self._drive.crash()
 
-    def was_replaced(self, name: str, file: File) -> bool:
+    def was_replaced(self, name: str, file: File, final: range) -> bool:
         return False
 
     def total_bytes(self) -> int:

@@ -217,6 +217,9 @@ class SimEnv:
     def is_local(self, host: str) -> bool:
         return host in (self._host.name, OWN_NAME_IP)
 
+    def descriptor_limit(self) -> float:
+        return float("inf")
+
     def source_address(self, host: str) -> str:
         del host
         return self._host.name
