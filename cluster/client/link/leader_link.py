@@ -399,7 +399,8 @@ class LeaderLink:
         if not welcome.cluster_id or welcome.cluster_id == self.cluster_id:
             self._cluster_seen_at = now if welcome.cluster_id else self._cluster_seen_at
             return True
-        if self.cluster_id:
+        # A client that has never had a leader has nothing to lose.
+        if self.cluster_id and self.epoch:
             if now - self._cluster_seen_at < ADOPT_AFTER_S:
                 return False
             logger.warning("link.cluster_changed old=%s new=%s", self.cluster_id.hex(), welcome.cluster_id.hex())

@@ -211,6 +211,25 @@ def test_garbage_ends_only_the_connection(raw: bytes) -> None:
     simulate(scenario)
 
 
+def test_client_that_has_never_had_a_leader_uses_another_cluster_at_once(caplog: pytest.LogCaptureFixture) -> None:
+    """After a recovery, a new replica gives the old id from its settings until it has found the group."""
+
+    async def scenario(world: World) -> None:
+        world.cluster.lead("")
+        acquiring = asyncio.ensure_future(world.aio.acquire("job", timeout=3))
+        await world.until(lambda: bool(world.cluster.conns))
+        await world.advance(0.1)
+        for address in world.cluster.addresses:
+            world.cluster.kill(address)
+        world.cluster.up.update(world.cluster.addresses)
+        world.cluster.cluster_id = b"d" * 16
+        world.cluster.lead("n2:1")
+        assert await acquiring is not None
+
+    simulate(scenario)
+    assert "link.cluster_changed" not in caplog.text
+
+
 @pytest.mark.shows("E4")
 def test_another_cluster_under_the_same_addresses_ends_all_leases() -> None:
     async def scenario(world: World) -> None:
