@@ -15,9 +15,7 @@ RETRYABLE = frozenset(
     (Status.WRONG_EPOCH, Status.NOT_LEADER, Status.OVERLOADED, Status.STALE_EPOCH, Status.CLOSING, Status.UNSURE)
 )
 
-_REFUSED_HINT = (
-    "check the secret (secret= or --secret-file) and the addresses, and that both sides run compatible releases"
-)
+_REFUSED_HINT = "check the addresses, and that both sides have matching secrets, certificates and releases"
 # Specific hints for server limits where the default advice, to send fewer concurrent requests, would not help.
 _LIMIT_HINTS = {
     "SESSIONS_PER_CONNECTION_MAX": (

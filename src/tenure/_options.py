@@ -341,7 +341,8 @@ def read_tls(args: argparse.Namespace) -> Tls | None:
     if len(missing) == len(named):
         return None
     if missing:
-        raise UsageError(f"missing {' and '.join(missing)}", "TLS needs all of --tls-cert, --tls-key and --tls-ca")
+        hint = "TLS needs all three options, or the variables TENURE_TLS_CERT, TENURE_TLS_KEY and TENURE_TLS_CA"
+        raise UsageError(f"missing {' and '.join(missing)}", hint)
     from tenure._connect_raft import Tls
 
     return Tls(args.tls_cert, args.tls_key, args.tls_ca)
