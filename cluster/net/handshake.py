@@ -77,7 +77,7 @@ _CODES: Final[Mapping[str, tuple[type[CoordinationError], str]]] = {
     ),
     "tls": (
         AuthenticationError,
-        "both sides need TLS, with certificates from the same authority, and a node's must name its host",
+        "both sides need TLS, with certificates from one authority (--tls-ca), and a node's must name its host",
     ),
     "certificate": (AuthenticationError, "issue each node a certificate that is valid for the host in its address"),
     "cluster": (AuthenticationError, "check the addresses; the two sides belong to different clusters"),
