@@ -1,14 +1,10 @@
-"""Prefixes of the commands in the docs that no test runs, grouped by reason.
-
-``systemctl enable`` is only partly tested, because it runs without ``--now``.
-"""
+"""Prefixes of the commands in the docs that no test runs, grouped by reason."""
 
 NOT_RUN = {
     "needs cert-manager, which runs in containers": ("apiVersion: cert-manager.io/",),
     "needs the network or a compiler; .ci/run, tox and tests/project run equivalent commands": (
         "python -m venv .venv ",
         "python -m pip install ",
-        "python3 -m venv /opt/tenure ",
         "pip install '.[",
     ),
     ".ci/run runs it outside the tests": ("python -m tenure demo",),

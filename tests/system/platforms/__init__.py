@@ -1,1 +1,1 @@
-"""The files in ``deploy/`` and the commands of the docs, under real Compose and on real Kubernetes."""
+"""The files in ``deploy/`` and the commands of the docs, on real Kubernetes, Compose and systemd."""

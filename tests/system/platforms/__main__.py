@@ -15,7 +15,7 @@ from pathlib import Path
 from random import Random
 
 from bench.report import ROOT, argument_parser, print_line
-from tests.system.platforms import images, kubelets, standalone
+from tests.system.platforms import images, kubelets, standalone, systemd
 from tests.system.platforms.operations import GOOD_ROLLOUTS, OPERATIONS, draw
 from tests.system.platforms.recorder import Recorder
 from tests.system.platforms.service import Compose, Kubernetes, Service
@@ -24,6 +24,7 @@ from tests.system.platforms.trial import Trial
 from tests.system.year.datacenter import Halted
 
 PLATFORMS = ("statefulset", "deployment", "compose")
+FIXED_RUNS = ("standalone", "systemd")
 OPERATION_LIST = "\n".join(f"  {name:17}{operation.__doc__}" for name, (operation, _) in OPERATIONS.items())
 DESCRIPTION = f"""\
 Runs the files in deploy/ with the commands that the docs print, under Compose or on a new cluster of three kubelets.
@@ -38,6 +39,7 @@ logged a warning, and `tenure health` ends without a problem. Pauses, failed req
 process depend on the machine's load, and are only reported.
 
 `standalone` instead runs the standalone nodes with their restore, and the Kubernetes Lease backend from inside pods.
+`systemd` runs three nodes and their workers as systemd units, and stops, kills and reboots them.
 """
 EPILOG = """\
 Requires a Docker engine on this Linux machine, the tools of `.ci/install-tools DIRECTORY docker`, and the dependency
@@ -63,7 +65,7 @@ def missing_requirement() -> str | None:
 def parse() -> argparse.Namespace:
     parser = argument_parser("tests.system.platforms", DESCRIPTION, EPILOG)
     add = parser.add_argument
-    add("platform", choices=(*PLATFORMS, "standalone"))
+    add("platform", choices=(*PLATFORMS, *FIXED_RUNS))
     add("operations", nargs="*", metavar="OPERATION", help="perform these instead of random ones")
     add("--seed", type=int, default=1, metavar="N", help="fixes the operations, but not their timing (default 1)")
     add("--count", type=int, default=30, metavar="N", help="the number of random operations (default 30)")
@@ -71,8 +73,8 @@ def parse() -> argparse.Namespace:
     add("--checkout", type=Path, default=ROOT, metavar="DIR", help="take tenure and deploy/ from another checkout")
     add("--keep", type=Path, metavar="DIR", help="a new directory for the logs")
     options = parser.parse_args()
-    if options.platform == "standalone" and options.operations:
-        parser.error("standalone takes no operations")
+    if options.platform in FIXED_RUNS and options.operations:
+        parser.error(f"{options.platform} takes no operations")
     known = [name for name in OPERATIONS if (options.platform, name) != ("compose", "drain")]
     if unknown := set(options.operations) - set(known):
         parser.error(f"{options.platform} has no operation {min(unknown)!r}: choose from {', '.join(known)}")
@@ -113,12 +115,17 @@ def run(options: argparse.Namespace, stack: ExitStack) -> list[str]:
     logs = options.keep or scratch
     logs.mkdir(parents=True, exist_ok=True)
     shell = Shell(scratch, logs / "commands.log")
-    needed = (images.NODE, images.LEASE_CLIENT) if options.platform == "standalone" else images.RELEASES
+    network = f"tenure-test-{os.getpid()}"
     announce("building the images, which takes some minutes the first time")
     images.copy_checkout(options.checkout, scratch)
-    image_ids = images.build(shell, needed, save=options.platform != "compose")
+    if options.platform == "systemd":
+        images.build_systemd(shell)
+        stack.enter_context(internal_network(shell, network))
+        systemd.units(shell, network)
+        return []
 
-    network = f"tenure-test-{os.getpid()}"
+    needed = (images.NODE, images.LEASE_CLIENT) if options.platform == "standalone" else images.RELEASES
+    image_ids = images.build(shell, needed, save=options.platform != "compose")
     subnet = stack.enter_context(internal_network(shell, network))
     recorder = Recorder(logs)
     stack.enter_context(recorder.listening(f"{subnet}.0.1"))

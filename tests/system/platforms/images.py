@@ -8,6 +8,8 @@ import shlex
 import shutil
 import sys
 import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from tests.docs.markdown import examples, typed
@@ -19,6 +21,7 @@ BUILD_LIMIT_S = 1800
 RELEASES = ("shop:1.0", "shop:1.1")
 NODE = "tenure:0.1.0"
 LEASE_CLIENT = "tenure-test-leases:1"
+SYSTEMD = "tenure-test-systemd:1"
 
 
 def copy_checkout(source: Path, target: Path) -> None:
@@ -43,6 +46,22 @@ def _fingerprint(shell: Shell) -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:12]
 
 
+@contextmanager
+def _building(shell: Shell) -> Iterator[None]:
+    """Provide the base images, and keep other runs from compiling at the same time or overwriting the tags."""
+    with Path(tempfile.gettempdir(), "tenure-test-images.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        shell.run("bash image/bases.sh", limit_s=BUILD_LIMIT_S)
+        yield
+
+
+def build_systemd(shell: Shell) -> None:
+    """Build a machine on which the docs' command has installed tenure. Any change of tenure compiles it again."""
+    (shell.directory / "install.sh").write_text(typed("docs/deployment.md", "python3 -m venv"))
+    with _building(shell):
+        shell.run(f"{BUILD} -f image/systemd.Containerfile -t {SYSTEMD} .", limit_s=BUILD_LIMIT_S)
+
+
 def build(shell: Shell, images: tuple[str, ...], *, save: bool) -> list[str]:
     """Build these images from the copy of a checkout that is the shell's directory.
 
@@ -51,10 +70,7 @@ def build(shell: Shell, images: tuple[str, ...], *, save: bool) -> list[str]:
     stages = {RELEASES[0]: "first-release", RELEASES[1]: "second-release", NODE: "node", LEASE_CLIENT: "lease-client"}
     tag = _fingerprint(shell)
     shell.run(typed("docs/guide.md", "cp -r"))
-    # Runs that start together would otherwise all compile, and overwrite each other's tags.
-    with Path(tempfile.gettempdir(), "tenure-test-images.lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        shell.run("bash image/bases.sh", limit_s=BUILD_LIMIT_S)
+    with _building(shell):
         if not shell.succeeds(f"docker image inspect --format . tenure-test-node:{tag} tenure-test-shop:{tag}"):
             printed = typed("docs/deployment.md", "docker build") + "\ncd my-shop\n"
             printed += typed("docs/guide.md", "docker build")

@@ -55,6 +55,11 @@ def test_rollout_with_open_streams_keeps_the_group(tmp_path: Path) -> None:
 
 
 @pytest.mark.campaign
+def test_systemd_units_restart_and_hand_over_the_lock(tmp_path: Path) -> None:
+    all_pass(tmp_path, "systemd")
+
+
+@pytest.mark.campaign
 @pytest.mark.timeout(7200)
 @pytest.mark.shows("N32", "N33")
 def test_documented_repairs_and_random_operations(tmp_path: Path) -> None:

@@ -1,0 +1,142 @@
+"""Follows the section on systemd in docs/deployment.md, on three containers whose first process is systemd."""
+
+from __future__ import annotations
+
+import json
+import shlex
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from bench.report import print_line
+from tests.docs.markdown import typed
+from tests.system.platforms.images import SYSTEMD
+from tests.system.platforms.shell import CPU_SHARES, Shell, cgroup_parent, wait
+from tests.system.year.datacenter import Halted
+
+HOSTS = ("tenure-1", "tenure-2", "tenure-3")
+# systemd has to mount file systems, and /proc/sys stays read-only so that it cannot configure the host.
+OPTIONS = "--cap-add SYS_ADMIN --cgroupns private --security-opt apparmor=unconfined --tmpfs /run --tmpfs /tmp"
+TENURE = "env $(cat /etc/tenure/client.env) /opt/tenure/bin/tenure"
+PRIVATE_FILES = {"node.secrets": "tenure", "node.pem": "tenure", "client.secrets": "worker", "client.pem": "worker"}
+
+
+class Machines:
+    """Runs commands as root on the machines, in a directory with ``deploy/`` and the keys."""
+
+    def __init__(self, shell: Shell, network: str) -> None:
+        self.shell = shell
+        self.containers = {host: f"{network}-{host}" for host in HOSTS}
+
+    def run(self, host: str, commands: str) -> str:
+        return self.shell.run(self._on(host, commands)).strip()
+
+    def succeeds(self, host: str, commands: str) -> bool:
+        return self.shell.succeeds(self._on(host, commands))
+
+    def _on(self, host: str, commands: str) -> str:
+        return f"docker exec {self.containers[host]} sh -ec {shlex.quote(commands)}"
+
+    def await_boot(self) -> None:
+        ready = "systemctl is-active multi-user.target"
+        wait(lambda: all(self.succeeds(host, ready) for host in HOSTS), "systemd has started")
+
+    def await_nodes(self) -> None:
+        commands = "\n".join(f"{TENURE} status --connect {host}:7101" for host in HOSTS)
+        wait(lambda: self.succeeds(HOSTS[0], commands), "all nodes answer")
+
+    def events(self) -> list[list[str]]:
+        """Return the lines that the workers have written. See ``image/worker.py``."""
+        return [line.split() for line in (self.shell.directory / "shared/events").read_text().splitlines()]
+
+    def await_worker(self, after: int) -> tuple[str, int]:
+        """Return the host and the token of the first worker that starts with a token above ``after``."""
+
+        def started() -> list[tuple[str, int]]:
+            return [
+                (host, int(token)) for event, host, token in self.events() if event == "start" and int(token) > after
+            ]
+
+        return wait(started, "a new worker starts")[0]
+
+
+@contextmanager
+def _boot(shell: Shell, network: str) -> Iterator[Machines]:
+    machines = Machines(shell, network)
+    shell.run("install -d -m 755 shared; install -m 666 /dev/null shared/events")
+    directory = shlex.quote(str(shell.directory))
+    try:
+        for host, container in machines.containers.items():
+            shell.run(
+                f"docker run --detach --name {container} --hostname {host} --network {network} --network-alias {host} "
+                f"--volume {directory}:/root/checkout:ro --workdir /root/checkout --volume {directory}/shared:/shared "
+                f"--cgroup-parent={cgroup_parent(shell)} --cpu-shares {CPU_SHARES} {OPTIONS} {SYSTEMD}"
+            )
+        machines.await_boot()
+        yield machines
+    finally:
+        for host in HOSTS:
+            machines.succeeds(host, "journalctl --no-pager --unit tenure --unit worker")
+        shell.succeeds(f"docker rm --force {' '.join(machines.containers.values())}")
+
+
+def _install(machines: Machines) -> None:
+    print_line("installing the units")
+    shell = machines.shell
+    shell.run(typed("docs/security.md", "umask"))
+    _, _, create = typed("docs/deployment.md", "umask").partition("\n")
+    shell.run(f"names=DNS:tenure-1,DNS:tenure-2,DNS:tenure-3\n{create}")
+    for host in HOSTS:
+        shell.run(f"sed -i 's/^TENURE_ADVERTISE=.*/TENURE_ADVERTISE={host}:7101/' deploy/systemd/node.env")
+        # The line that installs tenure needs the network, so it has run in the image.
+        machines.run(host, typed("docs/deployment.md", "systemctl enable --now tenure"))
+        machines.run(host, typed("docs/deployment.md", "systemctl enable --now worker"))
+    for name, reader in PRIVATE_FILES.items():
+        for user in ("tenure", "worker", "nobody"):
+            if machines.succeeds(HOSTS[0], f"runuser -u {user} -- test -r /etc/tenure/{name}") != (user == reader):
+                raise Halted(f"the user {reader} must be able to read {name}, and no other, but {user} differs")
+    machines.await_nodes()
+
+
+def _hand_over(machines: Machines, action: str, host: str, token: int) -> tuple[str, int]:
+    print_line(f"systemctl {action} worker")
+    machines.run(host, f"systemctl {action} worker")
+    if ["stop", host, str(token)] not in machines.events():
+        raise Halted(f"`systemctl {action}` did not let the worker finish")
+    if token in [lease["token"] for lease in json.loads(machines.run(host, f"{TENURE} leases --json"))["leases"]]:
+        raise Halted(f"`systemctl {action}` has left the lock to expire")
+    if machines.succeeds(host, "systemctl is-failed worker"):
+        raise Halted(f"`systemctl {action}` has left the unit failed")
+    return machines.await_worker(after=token)
+
+
+def _kill(machines: Machines, host: str, unit: str) -> None:
+    main_pid = f"systemctl show --value --property MainPID {unit}"
+    killed = machines.run(host, main_pid)
+    machines.run(host, f"systemctl kill --kill-whom main --signal KILL {unit}")
+    wait(lambda: machines.run(host, main_pid) not in (killed, "0"), f"systemd restarts {unit}.service")
+
+
+def units(shell: Shell, network: str) -> None:
+    with _boot(shell, network) as machines:
+        _install(machines)
+        host, token = machines.await_worker(after=0)
+        host, token = _hand_over(machines, "restart", host, token)
+        stopped = host
+        host, token = _hand_over(machines, "stop", host, token)
+        machines.run(stopped, "systemctl start worker")
+
+        print_line("killing a node and the worker's `tenure lock`")
+        _kill(machines, host, "tenure")
+        _kill(machines, host, "worker")
+        machines.await_nodes()
+        _, token = machines.await_worker(after=token)
+
+        print_line("rebooting all machines")
+        containers = " ".join(machines.containers.values())
+        shell.run(f"docker stop --timeout 120 {containers}")
+        token = int(machines.events()[-1][-1])
+        shell.run(f"docker start {containers}")
+        # A group that had lost its data would begin with small tokens again.
+        machines.await_worker(after=token)
+        if overlaps := [event for event in machines.events() if event[0] == "overlap"]:
+            raise Halted(f"two workers ran at once: {overlaps}")
