@@ -49,6 +49,25 @@ jobs:
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: .ci/run
 
+  # This job needs the runner's Docker engine, so it cannot run in a container.
+  rollout:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    env:
+      REQUIRED_STORES: docker
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@5fda3b95a4ea91299a34e894583c3862153e4b97 # v7.0.0
+        with:
+          python-version: "3.11"
+      - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
+        with:
+          init-shell: none
+      - run: .ci/install-tools "$RUNNER_TEMP/tools" docker && echo "$RUNNER_TEMP/tools/bin" >>"$GITHUB_PATH"
+      - run: python -m pip install tox && tox -e full -- tests/system/platforms
+
   store:
     strategy:
       fail-fast: false

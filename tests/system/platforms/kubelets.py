@@ -17,7 +17,7 @@ PROGRAMS = ("etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler
 VOLUMES = [f"/var/volumes/{number}" for number in range(5)]
 # Only what a machine needs to run containers. --privileged fails on a host that lacks any one capability.
 MACHINE_OPTIONS = (
-    "--cap-add SYS_ADMIN --cap-add SYS_PTRACE --cgroupns private "
+    "--cap-add SYS_ADMIN --cap-add SYS_PTRACE --cgroupns private --security-opt apparmor=unconfined "
     "--security-opt seccomp=unconfined --security-opt systempaths=unconfined"
 )
 RESTRICT_PODS = "kubectl label namespace default pod-security.kubernetes.io/enforce=restricted"

@@ -8,7 +8,17 @@ sysctl -q net.ipv4.conf.eth0.proxy_arp=1 net.ipv4.neigh.eth0.proxy_delay=0
 
 mount --make-rshared /
 # These mounts show only this container's part of the hierarchy.
-for own in /sys/fs/cgroup/*; do mount -o remount,bind,rw "$own"; done
+if [ -e /sys/fs/cgroup/cgroup.controllers ]; then
+    # With cgroup v2, a group can only pass controllers on if it has no processes of its own.
+    mount -o remount,bind,rw /sys/fs/cgroup
+    mkdir /sys/fs/cgroup/machine
+    until sed 's/[a-z_]\+/+&/g' /sys/fs/cgroup/cgroup.controllers >/sys/fs/cgroup/cgroup.subtree_control; do
+        xargs -n 1 </sys/fs/cgroup/cgroup.procs >/sys/fs/cgroup/machine/cgroup.procs
+        sleep 0.2
+    done
+else
+    for own in /sys/fs/cgroup/*; do mount -o remount,bind,rw "$own"; done
+fi
 ln -s /dev/null /dev/kmsg
 # The kubelet would change these for the whole host, so it gets copies.
 for name in vm/overcommit_memory vm/panic_on_oom kernel/panic kernel/panic_on_oops kernel/keys/root_maxkeys \
