@@ -18,8 +18,12 @@ import pytest
 from tests.simulation.runner import REPRODUCE, SIMULATIONS
 
 OTHER = "other"
-DIRECTORIES = {name: f"tests/simulation/{name}" for name in SIMULATIONS} | {"platforms": "tests/system/platforms"}
-PARTS = (*DIRECTORIES, OTHER)
+PATHS = {
+    **{name: f"tests/simulation/{name}" for name in SIMULATIONS},
+    "sanitizers": "tests/ext/test_sanitizers.py",
+    "platforms": "tests/system/platforms",
+}
+PARTS = (*PATHS, OTHER)
 
 
 class Outcomes:
@@ -52,8 +56,8 @@ class Outcomes:
 def selection(parts: Sequence[str]) -> list[str]:
     """Return the arguments with which pytest collects these parts."""
     if OTHER in parts:
-        return ["tests", *(f"--ignore={path}" for name, path in DIRECTORIES.items() if name not in parts)]
-    return [DIRECTORIES[name] for name in parts]
+        return ["tests", *(f"--ignore={path}" for name, path in PATHS.items() if name not in parts)]
+    return [PATHS[name] for name in parts]
 
 
 def run(arguments: Sequence[str], seed: int, factor: int) -> int:

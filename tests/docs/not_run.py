@@ -9,10 +9,5 @@ NOT_RUN = {
     ),
     ".ci/run runs it outside the tests": ("python -m tenure demo",),
     "would run the tests inside a test": ("python -m pytest ", "python -m tests.simulation "),
-    "takes minutes: fuzzing with sanitizers": (
-        'CFLAGS="-fsanitize=',
-        "export LD_PRELOAD=",
-        "python -m tests.cluster.fuzz --seconds 60 ",
-    ),
 }
 BEGINNINGS = tuple(beginning for lines in NOT_RUN.values() for beginning in lines)

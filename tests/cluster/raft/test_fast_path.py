@@ -18,6 +18,12 @@ from tests.support.seeds import first_seed
 pytestmark = pytest.mark.quick
 
 
+@pytest.fixture(autouse=True)
+def fast_path(monkeypatch: pytest.MonkeyPatch) -> None:
+    """``tox -e coverage`` turns the fast path off for other tests."""
+    monkeypatch.setenv("TENURE_FAST_PATH", "1")
+
+
 class Recorded(Simulation):
     """A simulation run that computes a checksum over all messages, in the order in which they are sent."""
 
