@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import tracemalloc
 
 import pytest
 
@@ -40,15 +41,28 @@ def fail(argument: object) -> float:
         ("truncated: password='hunt", "truncated: password=***"),
         ("smtp://bob@example.com:hunter2@mail is down", "smtp://bob@example.com:***@mail is down"),
         ("cannot reach redis://app@cache:6379", "cannot reach redis://app@cache:6379"),
+        ("postgresql://app@db:5432/x?password=p@ss is down", "postgresql://app@db:5432/x?password=*** is down"),
+        ("Settings(password=b'hunter2')", "Settings(password=***)"),
         ("truncated: redis://app:hunt", "truncated: redis://app:***"),
         ("redis://app:" + "hunter2" * 500 + "@cache is down", "redis://app:***@cache is down"),
         ("cannot reach redis://cache:6379", "cannot reach redis://cache:6379"),
         ("cannot reach http://[::1]:80", "cannot reach http://[::1]:80"),
     ],
-    ids=range(13),
+    ids=range(15),
 )
 def test_passwords_are_masked(text: str, masked: str) -> None:
     assert error_text(text) == masked
+
+
+def test_long_quoted_value_needs_little_memory() -> None:
+    text = '{"key": "' + "a\\n" * 100_000 + '"}'
+    tracemalloc.start()
+    try:
+        assert error_text(text) == '{"key": ***}'
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < 2 * len(text)
 
 
 @pytest.mark.shows("O26")

@@ -12,8 +12,8 @@ _AFTER_USER: Final = re.compile(r"(://[^\s:/[]*:)(\S+)")
 _PORT: Final = re.compile(r"\d+(?:\W|$)")
 _PARAMETER: Final = re.compile(
     r"""((?:password|passwd|pwd|secret|token|key) (?: = | ['"]:\ ?(?=['"]) ))  # A keyword, or a key of a dictionary.
-    (?: '(?:[^'\\]|\\.)*'? | "(?:[^"\\]|\\.)*"? | [^\s&;'"]+ )""",
-    re.IGNORECASE | re.VERBOSE,
+    (?: b?\\?(['"]) .*? (?: (?<!\\)\2 | $ ) | [^\s&;'"]+ )""",
+    re.IGNORECASE | re.MULTILINE | re.VERBOSE,
 )
 
 
@@ -25,11 +25,14 @@ def error_text(text: str, limit: int | None = ERROR_MAX_CHARACTERS) -> str:
 
 def _without_password(found: re.Match[str]) -> str:
     start, rest = found.groups()
+    if _PORT.match(rest):
+        # An at sign in the query may be part of a parameter's password.
+        rest = _PARAMETER.sub(r"\1***", rest)
     if "@" in rest:
         return f"{start}***@{rest.rpartition('@')[2]}"
     # Whoever raised the error may have truncated it in the middle of a password.
     is_cut = found.end() == len(found.string) and not _PORT.match(rest)
-    return f"{start}***" if is_cut else found[0]
+    return f"{start}***" if is_cut else start + rest
 
 
 def describe(error: BaseException) -> str:
