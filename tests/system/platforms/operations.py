@@ -73,6 +73,7 @@ def new_certificate(trial: Trial, random: Random) -> None:
     ):
         service.run(step)
         service.roll_out_secrets()
+        trial.settle()
     in_use = service.run("kubectl exec statefulset/shop -- sh -c 'cat $TENURE_TLS_CA'")
     if in_use.strip() != service.run("cat shop.pem").strip():
         raise Halted("the replicas do not have the new certificate")
