@@ -11,6 +11,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TypeVar
 
+from bench.report import print_line
 from tests.system.year.datacenter import Halted
 
 T = TypeVar("T")
@@ -105,4 +106,6 @@ def internal_network(shell: Shell, name: str) -> Iterator[str]:
     try:
         yield subnet
     finally:
-        shell.run(f"docker network rm {name}")
+        # Docker sometimes keeps the endpoint of a removed container. That must not hide the result of the run.
+        if not shell.succeeds(f"docker network rm {name}"):
+            print_line(f"the network {name} is left over: restart Docker, and remove it")
