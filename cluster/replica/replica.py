@@ -50,7 +50,9 @@ LOOK_AGAIN_S: Final = 5.0
 """The interval between two looks at other replicas while the leader responds."""
 LEADER_LOOK_S: Final = 1.0
 """The same for the leader. It is shorter than ``FORM_AFTER_S``, so that new replicas hear from it before they form."""
+ANSWERS_PER_LOOK: Final = 16
 RECOVERY_PAUSE_MAX_S: Final = 2.0
+"""A replica that asks all the others skips one look for each ``ANSWERS_PER_LOOK`` of them, but no longer than this."""
 READY_POLL_S: Final = 0.02
 REPORT_MISTAKE_S: Final = 5.0
 """A wrong secret or setting is logged as a warning once it has lasted this long."""
@@ -370,7 +372,7 @@ class Replica(NodeOwner):
             recovering = await self._survivor.advance(survey)
             self._wait(forming.refusal(survey) or recovering or otherwise)
             # Asking many replicas all the time would take the CPU time that an election needs.
-            await sleep(self.env, min(LOOK_S * (len(survey.reports) // forming.ASK_ALL_UP_TO), RECOVERY_PAUSE_MAX_S))
+            await sleep(self.env, min(LOOK_S * (len(survey.reports) // ANSWERS_PER_LOOK), RECOVERY_PAUSE_MAX_S))
 
     async def _survey(self, more: Sequence[str] = ()) -> Survey:
         survey = await self._scout.look(self.report(), more, has_leader=self.view is not None)
