@@ -75,6 +75,7 @@ def test_writes_are_concurrent_up_to_the_limit(
         ("ab", "is not a tuple.*'ab'"),
         ((), "is not a tuple"),
         ((1.5, "ada"), r"\(id 1.5\).*run id must be"),
+        (("b" * 256, "ada"), r"\(id .*has 256 characters, and the limit is 255"),
         (("b", object()), r"\(id 'b'\).*cannot be stored"),
         (("a",), r"\(id 'a'\).*missing a required argument: 'address'"),
     ],

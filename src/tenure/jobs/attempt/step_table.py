@@ -35,6 +35,7 @@ from tenure.runtime.masking import describe
 
 log = logs.Logger(__name__)
 
+# The column ``run`` holds the key of the run's record, in which a long id is replaced by its hash.
 CREATE: Final = """CREATE TABLE IF NOT EXISTS {table} (
     namespace VARCHAR(40) NOT NULL,
     step_key VARCHAR(36) NOT NULL,

@@ -32,6 +32,7 @@ from tenure.jobs.model.records import Control, Cursor, Intent, JobHistory, Regis
 from tenure.jobs.model.values import item_text
 from tenure.runtime.errors import UsageError
 
+# Limits run ids, and also the items of loops.
 ID_MAX_CHARACTERS: Final = 255
 
 NOTIFY: Final = "job/notify/"
