@@ -106,7 +106,7 @@ def test_uuid_item_has_the_key_of_its_string() -> None:
     assert keys[0] == keys[1]
 
 
-@pytest.mark.parametrize("items", [[1.5], [(1, None)], [(1, "a"), (1, 2)], [1, ADA]], ids=repr)
+@pytest.mark.parametrize("items", [[1.5], [(1, None)], [(1, "a"), (1, 2)], [1, ADA], ["a" * 256]], ids=range(5))
 def test_bad_item_fails_the_run(tenure_local: tenure.Coordinator, items: list[Any]) -> None:
     state = tenure.job(tenure_local, "job", each=lambda run, after: items, once_per="run")(lambda run, item: None).run(
         "a"
