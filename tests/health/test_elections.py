@@ -53,6 +53,8 @@ def run_once(process: tenure.Coordinator, work: Callable[[], object], max_leader
 def fail_in_a_new_process(fleet: Fleet, node_id: str, max_leaders: int = 1) -> None:
     process = fleet.process(node_id)
     run_once(process, fail, max_leaders)
+    # A process that closes while it moves earlier reports into the past leaves them to be counted twice.
+    fleet.advance(0)
     fleet.close(process)
 
 
