@@ -106,12 +106,19 @@ def test_uuid_item_has_the_key_of_its_string() -> None:
     assert keys[0] == keys[1]
 
 
-@pytest.mark.parametrize("items", [[1.5], [(1, None)], [(1, "a"), (1, 2)], [1, ADA], ["a" * 256]], ids=range(5))
+@pytest.mark.parametrize("items", [[1.5], [(1, None)], [(1, "a"), (1, 2)], [1, ADA]], ids=repr)
 def test_bad_item_fails_the_run(tenure_local: tenure.Coordinator, items: list[Any]) -> None:
     state = tenure.job(tenure_local, "job", each=lambda run, after: items, once_per="run")(lambda run, item: None).run(
         "a"
     )
     assert (state.state, str(state.error).startswith("each= returned")) == ("failed", True)
+
+
+@pytest.mark.parametrize(("length", "outcome"), [(255, "done"), (256, "failed")])
+def test_item_has_at_most_255_characters(tenure_local: tenure.Coordinator, length: int, outcome: str) -> None:
+    job = tenure.job(tenure_local, "job", each=pages(["a" * length]), once_per="run")(lambda run, item: None)
+    state = job.run("a")
+    assert (state.state, "more than 255 characters" in str(state.error)) == (outcome, outcome == "failed")
 
 
 class Charge(dict[str, str]):
