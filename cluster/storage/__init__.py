@@ -9,7 +9,6 @@ from tenure.cluster.storage.journal_format import INDEX as INDEX
 from tenure.cluster.storage.journal_format import TERM as TERM
 from tenure.cluster.storage.journal_format import Entry as Entry
 from tenure.cluster.storage.meta import Meta as Meta
-from tenure.cluster.storage.snapshots import Snapshot as Snapshot
 from tenure.cluster.storage.storage import Durability as Durability
 from tenure.cluster.storage.storage import Storage as Storage
 from tenure.cluster.storage.storage import open_storage as open_storage

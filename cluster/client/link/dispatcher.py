@@ -24,11 +24,8 @@ from tenure.cluster.protocol.codec import unpack
 from tenure.cluster.protocol.codes import Status
 from tenure.cluster.protocol.operations import ID_BYTES
 from tenure.core.limits import CLOCK_DRIFT
-from tenure.runtime import logs
 from tenure.runtime.call_loop import Call, CallLoop, LoopListener
 from tenure.runtime.waiters import Waiter, reap_closed_loops
-
-logger = logs.Logger(__name__)
 
 # A higher limit would not increase throughput, because the replies would only queue up on the node.
 IN_FLIGHT_MAX: Final = 16_384
