@@ -71,7 +71,7 @@ class _Project(ThreadedApplication):
 
     def _framework(self, *, blocks: bool) -> Framework:
         return Framework(
-            around_loop=self._around_loop if blocks else contextlib.nullcontext,
+            around_loop=self._around if blocks else contextlib.nullcontext,
             is_thread_bound=_in_atomic_block,
             follows_django=True,
         )
@@ -93,9 +93,6 @@ class _Project(ThreadedApplication):
         finally:
             _this_thread.in_call = nested
             close()
-
-    def _around_loop(self) -> contextlib.AbstractContextManager[object]:
-        return self._around()
 
     @contextlib.asynccontextmanager
     async def _around_async(self) -> AsyncIterator[None]:
