@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from datetime import datetime
 from typing import Any, Generic, Literal, NoReturn, Protocol, TypeVar, cast, overload
 
-from tenure.core.api.coordinator import AnyCoordinator, AsyncBaseCoordinator, BaseCoordinator
+from tenure.core.api.coordinator import AnyCoordinator, check_coordinator
 from tenure.core.arguments import Seconds
 from tenure.electors import context
 from tenure.jobs.admin.status import RunState
@@ -204,16 +204,12 @@ def is_async(function: object) -> bool:
 
 def decorator(
     kind: type[J],
-    coordinator: object,
+    coordinator: AnyCoordinator,
     name: str,
     settings: JobSettings | ScheduleSettings,
     framework: Framework = NO_FRAMEWORK,
 ) -> Callable[[Callable[..., Any]], J]:
-    if not isinstance(coordinator, (BaseCoordinator, AsyncBaseCoordinator)):
-        raise UsageError(
-            f"the first argument must be a coordinator, got {type(coordinator).__name__}",
-            "pass the object returned by tenure.connect()",
-        )
+    check_coordinator(coordinator)
     blocks = issubclass(kind, Job)
     storage = JobStorage(coordinator.blocking if blocks else coordinator.aio)
     name = job_name(name)
