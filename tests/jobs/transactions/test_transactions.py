@@ -541,18 +541,6 @@ def test_session_without_a_default_engine_is_refused(orm: tuple[Any, Any, Any], 
     assert (run.state, "Session(engine)" in run.error) == ("failed", True)
 
 
-def test_steps_table_in_another_schema_is_refused(shop: Shop, fake: FakeCoordinator) -> None:
-    shop.query(step_table.CREATE.format(table="tenure_steps"))
-    job = crediting(shop, fake)
-    job.run("a")
-    assert "incompatible version" in str(fake.jobs.run("job", "a").error)
-    assert shop.credits == []
-    shop.query("DROP TABLE tenure_steps")
-    fake.jobs.retry("job", "a")
-    job.run("a")
-    assert shop.credits == ["a"]
-
-
 def test_step_whose_role_may_not_create_the_schema_needs_one_statement(shop: Shop, fake: FakeCoordinator) -> None:
     shop.query("CREATE ROLE clerk LOGIN")
 

@@ -49,8 +49,6 @@ CREATE: Final = """CREATE TABLE IF NOT EXISTS {table} (
     PRIMARY KEY (namespace, step_key),
     UNIQUE (namespace, job, check_at, step_key)
 )"""
-_MISPLACED: Final = """SELECT relnamespace::regnamespace::text FROM pg_class
-    WHERE relname = 'tenure_steps' AND relnamespace IS DISTINCT FROM to_regnamespace('tenure')"""
 _NEW_ROW: Final = """(job, run, instance, result, written, check_at, ended, namespace, step_key)
     VALUES (?, ?, ?, ?, ?, ?, 0, ?, ?)"""
 _ROW: Final = "WHERE namespace = ? AND step_key = ?"
@@ -122,22 +120,13 @@ class StepTransaction:
             )
         try:
             if database.dialect == "postgresql":
-                await self._create_schema()
+                async with database.transaction():
+                    await database.execute(CREATE_SCHEMA)
             async with database.transaction():
                 await database.execute(CREATE.format(table=self._table))
         except Exception as error:
             return error
         return None
-
-    async def _create_schema(self) -> None:
-        """Create the schema. A table of steps in another schema is refused, because its steps would be repeated."""
-        async with self._database.transaction():
-            if misplaced := await self._database.execute(_MISPLACED):
-                raise NonRetryableError(
-                    f"the table {misplaced[0][0]}.tenure_steps belongs to an incompatible version of tenure: "
-                    "let that version finish its runs, drop the table, and retry"
-                )
-            await self._database.execute(CREATE_SCHEMA)
 
     async def _transact(self, do: Callable[[], Awaitable[Resolution]]) -> Resolution:
         # Do not retry ``do`` here after a deadlock, because a rollback does not undo changes to Python objects.
