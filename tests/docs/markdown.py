@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from tests.docs.not_run import BEGINNINGS
-from tests.support.project_files import committed_files, project_files, read
+from tests.support.project_files import project_files, read
 
 LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
 FENCE = re.compile(r"^ *```(\w*)\n(.*?)^ *```$", re.MULTILINE | re.DOTALL)
@@ -36,7 +36,7 @@ class Block:
 
 
 def markdown_files() -> list[str]:
-    return [name for name in {*project_files(), *committed_files()} if name.endswith(".md") or name == "llms.txt"]
+    return [name for name in project_files() if name.endswith(".md") or name == "llms.txt"]
 
 
 def links(name: str) -> Iterator[str]:

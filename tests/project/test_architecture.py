@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import ast
 import re
+import subprocess
 
 import pytest
 
 from tests.support.project_files import (
-    committed_files,
+    ROOT,
     cython_imports,
     files,
     import_circles,
     import_graph,
     imports,
     module_of,
+    needs_repository,
     nodes,
     read,
 )
@@ -173,11 +175,13 @@ def test_macs_are_computed_in_one_module_and_compared_in_constant_time() -> None
     assert not compared, compared
 
 
+@needs_repository
 def test_nothing_generated_is_committed() -> None:
+    committed = subprocess.check_output(["git", "ls-files"], cwd=ROOT, text=True).splitlines()
     generated = re.compile(
         r"\.(c|cpp|o|so|dylib|pyd|pyc|html|egg|whl|gz|log)$|(^|/)(__pycache__|build|dist|\.tox|\.hypothesis|\.benchmarks|[^/]+\.egg-info)/"
     )
-    assert committed_files()
+    assert committed
     sources = re.compile(r"bench/\w+\.c|src/tenure/web/page\.html")
-    found = [name for name in committed_files() if generated.search(name) and not sources.fullmatch(name)]
+    found = [name for name in committed if generated.search(name) and not sources.fullmatch(name)]
     assert not found, found

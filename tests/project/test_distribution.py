@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.project.support_build import Built, run_builder
-from tests.support.project_files import ROOT
+from tests.support.project_files import ROOT, needs_repository
 
 COMPILED = [path.stem for path in sorted((ROOT / "ext" / "cluster").glob("*.pyx"))]
 
@@ -147,6 +147,7 @@ def test_a_program_runs_on_the_installed_wheel(python: Path, tmp_path: Path) -> 
     assert (result.returncode, result.stdout.strip()) == (0, "led"), result.stderr
 
 
+@needs_repository
 @pytest.mark.shows("N6")
 def test_a_program_runs_after_installing_a_zip_of_the_last_commit(tmp_path: Path) -> None:
     subprocess.run(

@@ -3,34 +3,36 @@
 from __future__ import annotations
 
 import ast
+import os
 import re
-import subprocess
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
+import pytest
+from pathspec import GitIgnoreSpec
+
 ROOT = Path(__file__).resolve().parents[2]
+needs_repository = pytest.mark.skipif(not (ROOT / ".git").exists(), reason="needs a git repository")
 
 
 @cache
 def project_files() -> tuple[str, ...]:
-    """Return the paths of all tracked and untracked files that git does not ignore, relative to the root."""
-    listed = subprocess.run(
-        ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"],
-        cwd=ROOT,
-        capture_output=True,
-        text=True,
-        check=True,
-    )
-    return tuple(sorted({name for name in listed.stdout.split("\0") if name and (ROOT / name).is_file()}))
+    """Return the paths of all files that ``.gitignore`` does not name, relative to the root.
 
-
-@cache
-def committed_files() -> tuple[str, ...]:
-    """Return the paths of the files that git tracks."""
-    listed = subprocess.run(["git", "ls-files", "-z"], cwd=ROOT, capture_output=True, text=True, check=True)
-    return tuple(sorted(name for name in listed.stdout.split("\0") if name))
+    This does not ask git, because a source ZIP is no repository.
+    """
+    ignored = GitIgnoreSpec.from_lines([*read(".gitignore").splitlines(), ".git"])
+    found: list[str] = []
+    for directory, subdirectories, names in os.walk(ROOT):
+        path = Path(directory).relative_to(ROOT)
+        is_virtual_environment = "pyvenv.cfg" in names
+        if is_virtual_environment or ignored.match_file(f"{path}/"):
+            subdirectories.clear()
+        else:
+            found += [str(path / name) for name in names if not ignored.match_file(path / name)]
+    return tuple(sorted(found))
 
 
 def files(*tops: str, suffixes: tuple[str, ...] = (".py",)) -> list[str]:
