@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextvars
+import importlib
 import itertools
 import unittest
 from typing import Any
@@ -11,7 +12,12 @@ import pytest
 
 import tenure
 
-lock_tests = pytest.importorskip("test.lock_tests", reason="this interpreter was installed without its test suite")
+# Without CPython's test suite, CASES is empty and pytest skips the test. Skipping the whole module would also fail the
+# campaign, which has no test here.
+try:
+    lock_tests: Any = importlib.import_module("test.lock_tests")
+except ImportError:
+    lock_tests = None
 
 NOT_PORTABLE = {
     # These call private methods of CPython's locks.
@@ -26,6 +32,7 @@ NOT_PORTABLE = {
 CASES = [
     (kind, name)
     for kind in ("LockTests", "RLockTests")
+    if lock_tests
     for name in unittest.TestLoader().getTestCaseNames(getattr(lock_tests, kind))
     if name not in NOT_PORTABLE
 ]
