@@ -26,7 +26,7 @@ def main(repository: str, ref: str) -> None:
     def absolute(link: re.Match[str]) -> str:
         return f"{link[1]}({repository}/{'raw' if link[1].startswith('!') else 'blob'}/{name}/{link[2]})"
 
-    readme.write_text(re.sub(r"(!?\[[^\]]*\])\((?!#)([^)\s]+)\)", absolute, readme.read_text()))
+    readme.write_text(re.sub(r"(!?\[[^\]]*\])\((?!#|\w+:)([^)\s]+)\)", absolute, readme.read_text()))
     pages = {
         "Source": "",
         "Documentation": f"/blob/{name}/docs/README.md",

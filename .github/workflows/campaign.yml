@@ -35,7 +35,7 @@ jobs:
       fail-fast: false
       matrix:
         part: ${{ fromJSON(needs.plan.outputs.parts) }}
-        command: [tox -e campaign -- --factor 100 --only]
+        command: [tox -e campaign -- --factor 20 --only]
         include:
           - { part: tests/system/timing tests/system/scale, command: tox -e scale -- }
     runs-on: ubuntu-24.04

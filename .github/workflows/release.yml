@@ -1,10 +1,12 @@
-# Pushing a tag such as v0.1.0 tests, builds and publishes a release. A manual run only tests and builds.
-# See docs/contributing.md.
+# Pushing a tag such as v0.1.0 tests, builds and publishes a release. A manual run only tests and builds, and a
+# pull request that changes the build tools only builds. See docs/contributing.md.
 name: Release
 
 on:
   push:
     tags: ["v*"]
+  pull_request:
+    paths: [.ci/requirements.txt, .ci/prepare_release.py, .github/workflows/release.yml]
   workflow_dispatch:
 
 permissions:
@@ -12,6 +14,7 @@ permissions:
 
 jobs:
   test:
+    if: github.event_name != 'pull_request'
     uses: ./.github/workflows/ci.yml
 
   sdist:

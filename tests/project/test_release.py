@@ -28,6 +28,8 @@ def test_workflows_pass_actionlint() -> None:
 def prepare(directory: Path, tag: str, heading: str) -> subprocess.CompletedProcess[str]:
     for name in ("pyproject.toml", "README.md"):
         shutil.copy(ROOT / name, directory)
+    with (directory / "README.md").open("a") as readme:
+        readme.write("[Raft](https://raft.github.io)\n")
     (directory / "CHANGELOG.md").write_text(f"## {VERSION} ({heading})\n")
     command = [sys.executable, str(ROOT / ".ci/prepare_release.py"), HOME, f"refs/tags/{tag}"]
     return subprocess.run(command, cwd=directory, capture_output=True, text=True, check=False)
@@ -39,6 +41,7 @@ def test_release_gets_absolute_urls(tmp_path: Path) -> None:
     readme = (tmp_path / "README.md").read_text()
     assert f"]({HOME}/raw/v{VERSION}/docs/images/demo.svg)" in readme
     assert f"]({HOME}/blob/v{VERSION}/CHANGELOG.md)" in readme
+    assert "[Raft](https://raft.github.io)" in readme
     assert "](docs/" not in readme
 
 
