@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import logging
 from collections.abc import Callable, Iterable
 from typing import Final
@@ -33,7 +34,7 @@ _HINT: Final = 'pass a DNS name and a port, such as "shop:7101", a list of those
 def parse_discover(discover: object) -> DiscoverySource:
     """Validate the ``discover`` argument, without calling it. Raises UsageError."""
     if callable(discover):
-        if asyncio.iscoroutinefunction(discover):
+        if inspect.iscoroutinefunction(discover):
             raise UsageError("discover must not be an async function", "it runs in a thread, so it may block")
         return discover
     names = parse_names(discover)
