@@ -70,7 +70,8 @@ class Interrupter:
         frame.f_trace_opcodes = True
         if event == "call":
             self._before[id(frame)] = ""
-        if event == "opcode" and (self._may_interrupt(frame) or self._anywhere):
+        # An instruction without a line only passes an exception on, as when Python closes an unfinished generator.
+        if event == "opcode" and frame.f_lineno is not None and (self._may_interrupt(frame) or self._anywhere):
             self._left -= 1
             if self._left == 0:
                 self.where = f"{Path(frame.f_code.co_filename).name}:{frame.f_lineno} {frame.f_code.co_name}"
