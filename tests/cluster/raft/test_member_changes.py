@@ -371,3 +371,29 @@ def test_node_campaigns_after_its_removal_is_rolled_back() -> None:
     exchange(w, "B", "C")
     assert members(w, "C") == "ABC"
     assert campaigns_without_leader(w, "C", "B")
+
+
+@pytest.mark.full
+def test_change_can_be_cancelled_only_until_it_is_in_the_log() -> None:
+    w = formed_group()
+    waiting = change(w, "A", "add", "E")
+    w["A"].raft.cancel_change("it takes too long")
+    assert waiting.kind == "refused"
+    appended = start_adding(w, "A", "D", "ABC", "BC")
+    w["A"].raft.cancel_change("it takes too long")
+    exchange(w, "A", "BCD")
+    assert (appended.kind, members(w, "A")) == ("done", "ABCD")
+
+
+@pytest.mark.full
+def test_replaced_member_is_not_removed_while_the_majority_needs_it() -> None:
+    """D is to replace C, but C has returned and B has failed."""
+    w = formed_group()
+    w.kill("B")
+    exchange(w, "A", "C", 24)
+    w.add_node("D", "ABC")
+    result = PendingOutcome()
+    w["A"].raft.change_members(True, "D", b"1", result.append, "C")
+    w.link("A", "D")
+    exchange(w, "A", "CD", 12)
+    assert (result.kind, members(w, "A")) == ("done", "ABCD")

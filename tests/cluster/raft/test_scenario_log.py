@@ -259,3 +259,23 @@ def test_old_term_entry_is_not_committed_by_counting_replicas(monkeypatch: pytes
     monkeypatch.setattr(leader, "APPENDS_IN_FLIGHT_MAX", 1)
     assert figure_8(UNMODIFIED) == []
     assert rules(figure_8(broken(CommitsOldTerms))) & {"StateMachineSafety", "AckedLost", "LeaderCompleteness"}
+
+
+@pytest.mark.full
+@pytest.mark.shows("I9")
+def test_acknowledgment_from_an_earlier_connection_commits_nothing() -> None:
+    """The follower may have restarted without the entry since it sent the acknowledgment."""
+    w = World("ABC")
+    w.form("A")
+    w.isolate("C")
+    w.propose("A", "x0")
+    w.deliver_all("A", "B")
+    late = list(w["B"].net.links["A"].queues["B"])
+    w.now += 0.01
+    w.link("A", "B")
+    for payload in late:
+        w.inject("B", "A", payload)
+    assert late
+    assert b"x0" not in w.checker.acked
+    w.heartbeat("A", "B")
+    assert b"x0" in w.checker.acked

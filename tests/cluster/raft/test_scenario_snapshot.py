@@ -435,3 +435,42 @@ def test_block_that_is_corrupted_during_a_transfer_stops_leader(first_block_sent
     w.work("A")
     assert len(w["A"].fatal) == 1
     assert name in w["A"].fatal[0]
+
+
+@pytest.mark.full
+@pytest.mark.shows("I9")
+def test_log_is_kept_until_a_snapshot_can_be_written() -> None:
+    w = World("ABC", tail_bytes=0, compact_bytes=500)
+    w.form("A")
+    node = w["A"]
+
+    def commit_enough_for_a_snapshot() -> None:
+        for _ in range(10):
+            w.propose("A", f"{node.last:0100}")
+            w.heartbeat("A", "BC")
+
+    node.drive.failing = {"rename": OSError(5, "Input/output error")}
+    commit_enough_for_a_snapshot()
+    assert any(call.startswith("rename snapshot-") for call in node.drive.log)
+    assert (node.raft._log.first, node.fatal) == (1, [])
+    node.drive.failing = {}
+    commit_enough_for_a_snapshot()
+    assert node.raft._log.first > 1
+
+
+@pytest.mark.full
+@pytest.mark.shows("I9")
+def test_follower_that_cannot_write_a_snapshot_stops_and_keeps_its_log() -> None:
+    w = World("ABC", tail_bytes=0)
+    behind_a_snapshot(w)
+    last = w["C"].last
+    w["C"].drive.failing = {"rename": OSError(5, "Input/output error")}
+    w.heartbeat("A", "BC", 4)
+    assert w["A"].raft._members.peers["C"].match <= last
+    assert "cannot write the snapshot" in w["C"].fatal[0]
+    w.kill("C")
+    w["C"].drive.failing = {}
+    w.restart("C", "A")
+    assert w["C"].last == last
+    w.heartbeat("A", "BC", 6)
+    assert commands(w["C"].machine) == ["x0"]

@@ -350,3 +350,13 @@ def test_grants_of_different_pre_votes_are_not_added_up() -> None:
             w.deliver_all("B", voter)
             w.deliver_all(voter, "B")
         assert w["B"].raft.term == term
+
+
+@pytest.mark.full
+def test_leader_stops_if_it_meets_another_leader_of_its_term() -> None:
+    w = World("ABC")
+    w.form("A")
+    term, last = w["A"].raft.term, w["A"].last
+    w.inject("B", "A", encode(APPEND, term, w.now, last, term, last, [[term, b"xx"]]))
+    assert w["A"].last == last
+    assert "two leaders were elected" in w["A"].fatal[0]
