@@ -260,3 +260,15 @@ def test_commit_index_is_not_stored() -> None:
     storage.journal.reset([(b"", 7, 1), (b"", 8, 1)])
     storage.journal.setRaftCommitIndex(8)
     assert storage.journal.getRaftCommitIndex() == 7
+
+
+def test_committed_entries_that_were_unloaded_cannot_be_deleted() -> None:
+    journal = open_storage(SteppedEnv(SimDisk(), random.Random(1)).port, "data", "process").journal
+    for index in range(1, 5):
+        journal.add(b"a", index, 1)
+    journal.flush()
+    journal.unload(3, 0, b"members")
+    with pytest.raises(ValueError, match="cannot delete entry 3 because it is committed"):
+        journal.deleteEntriesFrom(2)
+    journal.deleteEntriesFrom(3)
+    assert journal.last_index == 3

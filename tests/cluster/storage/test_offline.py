@@ -172,3 +172,16 @@ def test_voters_data_stays_set_aside_through_power_cuts_and_an_abandoned_catch_u
         assert storage.meta.set_aside == (STATE.cluster_id, 1, 1)
         assert read_set_aside(storage, "/srv/n1").entries == [(b"confirmed", 1, 1)]
     assert call > 10
+
+
+@pytest.mark.full
+def test_snapshot_that_was_set_aside_can_be_read() -> None:
+    drive = SimDisk()
+    initialize(drive)
+    storage = open_storage(SteppedEnv(drive, random.Random(2)).port, "/srv/n1", "fsync")
+    storage.meta.save(joined=True)
+    storage.meta.save(**storage.discarding())
+    storage.close()
+    storage = open_storage(SteppedEnv(drive, random.Random(3)).port, "/srv/n1", "fsync")
+    assert storage.empty
+    assert read_set_aside(storage, "/srv/n1").snapshot == SNAPSHOT
