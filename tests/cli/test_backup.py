@@ -12,7 +12,11 @@ import pytest
 from tenure.cli.main import run
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.files import RealDisk
-from tenure.cluster.recovery.backup import decode, encode, new_group_state
+from tenure.cluster.protocol.batches import batch_of
+from tenure.cluster.protocol.codec import pack
+from tenure.cluster.protocol.codes import Op
+from tenure.cluster.recovery import restores
+from tenure.cluster.recovery.backup import decode, encode, load, new_group_state
 from tenure.cluster.storage import open_storage
 from tenure.core.limits import LEASE_MAX_MS
 from tests.cli.support_backup import GROUP, MEMBERS, backup, state_with_a_lease
@@ -187,3 +191,23 @@ def test_save_does_not_overwrite_without_force(saved: Path, capsys: pytest.Captu
 @pytest.mark.shows("M11")
 def test_longest_lease_does_not_cut_short_a_lease_that_is_held() -> None:
     assert new_group_state(backup(), MEMBERS, longest_ms=1_000).wait_ms == 6_000
+
+
+@pytest.mark.full
+def test_second_restore_before_the_group_has_formed_keeps_the_start_of_the_loss() -> None:
+    first = backup()
+    restored = new_group_state(first, MEMBERS).state
+    assert restores.last_write_ms(load(restored, "state")) == first.made_ms
+    second = replace(first, made_ms=first.made_ms + 60_000, state=restored)
+    (loss,) = restores.read(load(new_group_state(second, MEMBERS).state, "state")).losses
+    assert loss.since == first.made_ms / 1000
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("value", [b"\xff", b"7", b"[[[1, 2]], 0]", b"[[], Infinity]"])
+def test_invalid_record_of_restores_does_not_prevent_a_restore(value: bytes) -> None:
+    table = load(state_with_a_lease(), "state")
+    table.apply(batch_of(pack([int(Op.RECORD_PUT), b"w" * 16, restores.KEY, value, b"", 0, None, None]), 1, 30))
+    assert table.record(restores.KEY) is not None
+    restored = new_group_state(backup(table.snapshot()), MEMBERS).state
+    assert restores.read(load(restored, "state")).open

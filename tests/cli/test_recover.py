@@ -25,10 +25,13 @@ from tenure.cluster.platform.files import BEFORE_RECOVERY_SUFFIX, RealDisk, chec
 from tenure.cluster.platform.ports import Env
 from tenure.cluster.protocol.batches import batch_of
 from tenure.cluster.protocol.codec import pack
+from tenure.cluster.protocol.limits import FORMAT_LEVEL
 from tenure.cluster.raft.formats import encode_member_list, encode_snapshot
 from tenure.cluster.recovery import directories
 from tenure.cluster.recovery.backup import NewGroupState
 from tenure.cluster.storage import open_storage
+from tenure.cluster.storage.meta import PersistentState
+from tenure.cluster.storage.offline import StoppedNodeData
 from tenure.cluster.storage.snapshots import slices
 from tenure.runtime.errors import CoordinationError, UsageError
 from tests.cli.support_backup import GROUP, MEMBERS
@@ -376,3 +379,12 @@ def test_node_does_not_run_on_directory_that_recover_moved_away(
     with pytest.raises(UsageError, match="in use by another node"):
         snapshot_of(env, directory)
     assert snapshot_of(env, directory) == 4
+
+
+@pytest.mark.full
+def test_log_of_a_newer_release_is_not_recovered(env: RealEnv) -> None:
+    """Skipping its entries could lose a lease that is still held."""
+    newer = bytes([FORMAT_LEVEL + 1]) + batch_of(pack([8]), 3, 0)[1:]
+    data = StoppedNodeData(PersistentState(term=3), [(newer, 2, 3)], None)
+    with pytest.raises(CoordinationError, match=f"has entries of format level {FORMAT_LEVEL + 1}"):
+        directories.survivor_of(env, data, "data", MEMBERS[0])

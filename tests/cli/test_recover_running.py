@@ -12,6 +12,8 @@ import pytest
 import tenure
 from tenure._connect_raft import raft_of
 from tenure.cli.output import duration
+from tenure.cluster.protocol.status import Report
+from tenure.cluster.recovery.recover import Survivors, _check
 from tests.cli.test_any_address import run
 from tests.cluster.faults.support_group import status_of
 from tests.cluster.group.conftest import fleet
@@ -236,3 +238,13 @@ def test_options_for_a_stopped_node_need_listen(tmp_path: Path) -> None:
     assert "--single is for a stopped node" in run(tmp_path, "recover --single", 2, **both)
     assert "does not exist" in run(tmp_path, "recover --listen 127.0.0.1:2 --single", 2, **both)
     assert "cannot be used together" in run(tmp_path, "recover --listen 127.0.0.1:2 --connect 127.0.0.1:1", 2)
+
+
+def test_data_of_two_unrelated_groups_is_not_recovered_as_one() -> None:
+    older = Report("a", cluster_id=b"older", has_data=True, position=(9, 900))
+    newer = Report("b", cluster_id=b"newer", has_data=True, position=(1, 10))
+    with pytest.raises(tenure.UsageError, match="a and b have the data of different Raft groups"):
+        _check(Survivors({"a": older, "b": newer}, ()))
+    related = Survivors({"a": older, "b": newer._replace(predecessors=(b"older",))}, ())
+    _check(related)
+    assert related.source == "b"

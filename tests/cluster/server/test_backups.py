@@ -11,6 +11,7 @@ import pytest
 
 from tenure._connect_raft import raft_of
 from tenure._coordinator import Coordinator
+from tenure.cluster._table import LeaseTable
 from tenure.cluster.client.admin.backup_download import fetch_backup
 from tenure.cluster.client.backend import RaftBackend
 from tenure.cluster.local import LocalConnector, LocalNode
@@ -246,3 +247,18 @@ async def _begin(server: Any, state: bytes) -> None:
     for _ in range(20):
         await asyncio.sleep(0)
     assert server.table.cluster_id
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("has_quorum", [True, False])
+def test_backup_without_a_quorum_is_dated_by_the_last_write(has_quorum: bool) -> None:
+    """A restore reports the writes after that date as lost, and the other nodes may have accepted some."""
+
+    async def scenario(env: RealEnv) -> None:
+        status = NODE_STATUS._replace(has_quorum=has_quorum)
+        backups = Backups(env, lambda: LeaseTable().snapshot, lambda: status, lambda: 1234)
+        *_, data = await get_chunk(backups, b"", 0)
+        backups.close()
+        assert (decode(data, "backup").made_ms == 1234) is not has_quorum
+
+    run_async(scenario)
