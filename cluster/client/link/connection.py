@@ -275,13 +275,17 @@ class NodeConnection:
         group = self.waiting if rid in self.waiting else self._long_polls
         if rid not in group:
             raise ValueError(f"unexpected reply to request {rid}, which is not pending")
-        request = group.pop(rid)
-        if request is not None:
-            self._read_bytes = max(self._read_bytes, request.sent_bytes)
-            base = request.sent_at
-            if len(message) == 3:
-                base = self._heard(message[2], rid, base)
-            self._owner.replied(self, request, reply, base)
+        request = group[rid]
+        if request is None:
+            del group[rid]
+            return
+        base = request.sent_at
+        if len(message) == 3:
+            # If this raises, the request must still be pending, so that it is retried on the next connection.
+            base = self._heard(message[2], rid, base)
+        del group[rid]
+        self._read_bytes = max(self._read_bytes, request.sent_bytes)
+        self._owner.replied(self, request, reply, base)
 
     def _on_ping_reply(self, rid: int) -> None:
         """Handle the reply to a ping, and raise ValueError if an earlier ping got no reply.

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 
 import pytest
 
+from tenure.cluster.client.acquire import CONFIRMATIONS_MAX
 from tenure.cluster.client.link.connection import SENT_LOG_MAX, SentLog
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.core.lease_state import MARGIN_S
 from tenure.core.limits import CLOCK_DRIFT
 from tenure.core.values import Extended, NotHeld, Unknown
-from tenure.runtime.errors import LeaseLostError
-from tests.cluster.client.fake_cluster import LOST_REPLY, SEVERED_AFTER, Fate
+from tenure.runtime.errors import Indeterminate, LeaseLostError, Unavailable
+from tests.cluster.client.fake_cluster import LOST_REPLY, LOST_REQUEST, SEVERED_AFTER, Fate
 from tests.cluster.client.support import World, simulate
 
 pytestmark = pytest.mark.quick
@@ -262,6 +264,65 @@ def test_rejected_extension_loses_lease_immediately(answer: list[int]) -> None:
 
 
 @pytest.mark.shows("A7")
+@pytest.mark.parametrize("answer", [[int(Status.BAD_REQUEST)], [int(Status.OK), "soon"]], ids=["refused", "malformed"])
+@pytest.mark.shows("I8")
+def test_unexpected_reply_does_not_extend_a_lease(answer: list[object]) -> None:
+    async def scenario(world: World) -> None:
+        leases = await world.aio.acquire_all(["a", "b"], lease_time=10)
+        assert leases is not None
+        world.cluster.once(Op.EXTEND, Fate(answer=answer))
+        assert await leases.extend(60) == Unknown()
+        assert sorted(round(lease.remaining(), -1) for lease in leases) == [10, 60]
+        assert await leases.release() is True
+
+    simulate(scenario)
+
+
+@pytest.mark.shows("I8")
+def test_grant_that_always_arrives_after_its_end_is_not_handed_over() -> None:
+    async def scenario(world: World) -> None:
+        world.cluster.always(Op.ACQUIRE, Fate(late_s=1.5))
+        with pytest.raises(Indeterminate):
+            await world.aio.acquire("job", lease_time=1, timeout=60)
+        assert len(world.cluster.of(Op.ACQUIRE)) == CONFIRMATIONS_MAX + 1
+
+    simulate(scenario)
+
+
+@pytest.mark.shows("I8")
+def test_request_is_retried_if_its_reply_counts_from_a_frame_that_was_never_sent() -> None:
+    async def scenario(world: World) -> None:
+        await connect_first(world)
+        world.cluster.once(Op.ACQUIRE, LOST_REQUEST)
+        acquiring = asyncio.ensure_future(world.aio.acquire("job", lease_time=60))
+        await world.until(lambda: world.cluster.of(Op.ACQUIRE))
+        (request,) = world.cluster.of(Op.ACQUIRE)
+        grant = world.cluster.apply(request.op)
+        end = world.now + 60
+        await world.advance(2)
+        request.conn.send([request.rid, grant, request.conn.last_rid + 100])
+        lease = await acquiring
+        assert lease is not None
+        assert len(world.cluster.of(Op.ACQUIRE)) == 2
+        assert world.now + lease.remaining() < end
+        await lease.release()
+
+    simulate(scenario)
+
+
+def test_refused_check_does_not_verify_a_lease() -> None:
+    async def scenario(world: World) -> None:
+        lease = await world.aio.acquire("job", lease_time=10)
+        assert lease is not None
+        world.cluster.once(Op.CHECK, Fate(answer=[int(Status.BAD_REQUEST)]))
+        with pytest.raises(Unavailable, match="verify"):
+            await lease.verify()
+        await lease.verify()
+        assert await lease.release() is True
+
+    simulate(scenario)
+
+
 def test_a_lease_that_is_not_extended_warns_once_near_its_end(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(world: World) -> None:
         lease = await world.aio.acquire("job", lease_time=10)
