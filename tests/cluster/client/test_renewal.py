@@ -280,6 +280,17 @@ def test_holders_are_notified_immediately_when_session_ends() -> None:
     simulate(scenario)
 
 
+def test_renewals_continue_after_a_malformed_reply() -> None:
+    async def scenario(world: World) -> None:
+        lease = await held(world, "job", 3)
+        world.cluster.once(Op.SESSION_RENEW, Fate(answer=[int(Status.OK), "soon"]))
+        await world.advance(10)
+        assert lease.confidence == "held"
+        assert await lease.release() is True
+
+    simulate(scenario)
+
+
 @pytest.mark.shows("A9")
 def test_overload_delays_acquisitions_but_not_renewals() -> None:
     async def scenario(world: World) -> None:
