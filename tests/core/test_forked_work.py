@@ -70,6 +70,23 @@ def test_forked_child_can_close_but_not_serve_parents_services() -> None:
     assert (status, out.split()) == (0, ["True", "True", "True", "0", "True"]), err
 
 
+def test_forked_child_cannot_write_a_record_with_its_parents_lease() -> None:
+    status, out, err, _ = run(
+        """
+        with tenure.connect("memory://forked") as coordinator, coordinator.acquire("job") as lease:
+            if (child := os.fork()) == 0:
+                try:
+                    coordinator.records.put("key", b"", lease=lease)
+                except LeaseLostError as error:
+                    print(error.reason, flush=True)
+                os._exit(0)
+            os.waitpid(child, 0)
+            print(coordinator.records.put("key", b"", lease=lease).token == lease.token)
+        """
+    )
+    assert (status, out.split()) == (0, ["process_forked", "True"]), err
+
+
 @pytest.mark.shows("J2")
 def test_connect_to_a_host_name_leaves_no_thread() -> None:
     status, out, err, _ = run("from tests.core.program_slow_resolver import main; main()")

@@ -7,10 +7,13 @@ from typing import Any
 import pytest
 
 from tenure.core.arguments import AcquireSpec
+from tenure.errors import Indeterminate
 from tenure.stores import Swap
 from tenure.stores.rules.bodies import Unsettled
 from tenure.stores.rules.grants import CONFIRM_S, Acquisition, Refusal
+from tenure.stores.rules.records import RecordWrite
 from tenure.stores.rules.requests import Rule, Together
+from tenure.stores.rules.sweep import IDLE_S, Sweep
 from tenure.stores.rules.waiters import TURN_S
 from tests.simulation.stores.processes import Process
 from tests.simulation.stores.world import World
@@ -36,15 +39,15 @@ class Client:
         spec = AcquireSpec((b"one",), LEASE_S * 1000, 0, max_leaders, 0, False, b"", id.encode(), True)
         self.request = Acquisition("one", id, spec)
 
-    def run(self, rule: Rule[Any], stop_at_write: bool = False) -> Any:
-        """Return the rule's result, or with ``stop_at_write`` its first write to the lease, which is not executed."""
+    def run(self, rule: Rule[Any], stop_at: str = "") -> Any:
+        """Return the rule's result, or its first write to the key ``stop_at``, which is not executed."""
         execute, response = self.world._execute, None
         while True:
             try:
                 request = rule.send(response)
             except StopIteration as stop:
                 return stop.value
-            if stop_at_write and isinstance(request, Swap) and request.key == "n/one":
+            if isinstance(request, Swap) and request.key == stop_at:
                 return request
             response = list(map(execute, request.requests)) if isinstance(request, Together) else execute(request)
 
@@ -91,7 +94,7 @@ def test_grant_with_lost_response_is_kept_only_if_its_token_is_still_safe(
     world: World, delay_s: float, new_epoch: str, is_kept: bool
 ) -> None:
     client = Client(world, "a")
-    world._execute(client.run(client.holding.grants.attempt(client.request, False), stop_at_write=True))
+    world._execute(client.run(client.holding.grants.attempt(client.request, False), stop_at="n/one"))
     (token,) = client.request.tokens
     if new_epoch:
         world.epoch = new_epoch
@@ -109,6 +112,34 @@ def test_grant_invalidates_the_delayed_writes_of_former_holders(world: World) ->
     version = world._seen("r/progress").version
     holder(world, "successor")
     assert world._seen("r/progress").version != version
+
+
+def delayed_write(client: Client) -> tuple[RecordWrite, Swap]:
+    """Begin a fenced write, and return it with its request to the store, which is not executed."""
+    write = RecordWrite("progress", b"late", client.result, None, "", False, "write")
+    return write, client.run(write.run(client.holding.rules), stop_at="r/progress")
+
+
+def test_sweep_invalidates_the_delayed_writes_of_a_dead_holder_before_it_deletes_the_lease(world: World) -> None:
+    _, swap = delayed_write(holder(world))
+    sweeper = Client(world, "sweeper")
+    for _ in range(2):
+        world.now += 2 * IDLE_S
+        sweeper.run(Sweep(sweeper.holding.rules).run())
+    assert "n/one" not in world.documents
+    holder(world, "successor")
+    is_applied, _ = world._execute(swap)
+    assert not is_applied
+
+
+def test_write_that_is_still_in_flight_when_its_lease_ends_is_not_reported_as_rejected(world: World) -> None:
+    client = holder(world)
+    write, swap = delayed_write(client)
+    world.now += 2 * LEASE_S
+    with pytest.raises(Indeterminate, match="the lease has ended"):
+        client.run(write.run(client.holding.rules))
+    is_applied, _ = world._execute(swap)
+    assert is_applied
 
 
 @pytest.mark.parametrize("leaves", ["withdraws", "stops waiting", "dies"])
