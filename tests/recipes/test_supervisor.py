@@ -18,6 +18,7 @@ import tenure
 from tenure.observe.metrics import Metrics
 from tenure.recipes import Limit, Supervisor
 from tenure.recipes.supervision import served_key
+from tenure.recipes.supervision.turns import Turns
 from tenure.runtime.thread_pool import ThreadPool
 from tenure.testing import FakeCoordinator
 from tests.support import eventually
@@ -636,3 +637,17 @@ def test_node_id_does_not_change_the_lease_time(fake: FakeCoordinator) -> None:
     with tenure.Supervisor(fake, lambda: ["a"], lambda key: leases.append(tenure.assert_leader()), node_id="web-1"):
         eventually(lambda: leases, 20.0)
     assert (leases[0].node_id, leases[0].lease_time) == ("web-1", 10)
+
+
+def test_turn_that_is_cancelled_just_as_it_comes_goes_to_the_next_key() -> None:
+    async def main() -> None:
+        turns = Turns(0, time.monotonic)
+        cancelled, following = (asyncio.create_task(turns.take(first=False)) for _ in range(2))
+        await asyncio.sleep(0)
+        turns.give_back()
+        cancelled.cancel()
+        await asyncio.wait([cancelled])
+        await asyncio.sleep(0)
+        assert following.done()
+
+    asyncio.run(main())

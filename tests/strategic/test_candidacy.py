@@ -11,10 +11,11 @@ import pytest
 import tenure
 from tenure.core import arguments
 from tenure.core.limits import TOKEN_MAX
-from tenure.electors.candidates.candidate import PASSED_MAX
+from tenure.electors.candidates.candidate import PASSED_MAX, StrategicCandidate
 from tenure.electors.candidates.roster import ENTRIES, CandidateEntry
-from tenure.electors.candidates.values import CANDIDATE_METADATA_MAX_BYTES
+from tenure.electors.candidates.values import CANDIDATE_METADATA_MAX_BYTES, CandidateInfo
 from tenure.runtime import logs
+from tenure.runtime.steps import without_loop
 from tenure.strategic import IdleTimeScorer, RankedStrategy, ScoredStrategy
 from tenure.testing import FakeCoordinator
 from tests.strategic.support import candidate_ids, dead_candidate, standing
@@ -121,6 +122,21 @@ def test_two_racing_callers_with_one_node_id_get_one_slot(tenure_fake: FakeCoord
     assert not runs(standing(tenure_fake, NAME, "a", max_leaders=2, strategy=Overtaken()))
     tenure_fake.clock.advance(0)
     assert tenure_fake.group_state(NAME).active_count == 1
+
+
+def test_slot_is_released_if_the_check_for_an_earlier_one_fails(
+    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def unavailable(*args: object) -> bool:
+        raise tenure.Unavailable("no response", "try again")
+
+    monkeypatch.setattr(StrategicCandidate, "_has_earlier_slot", unavailable)
+    candidate = StrategicCandidate(tenure_fake, NAME, CandidateInfo("a"), RankedStrategy())
+    with pytest.raises(tenure.Unavailable, match="no response"):
+        without_loop(candidate.acquire({"wait_time": 0, "max_leaders": 2, "auto_extend": True}))
+    tenure_fake.clock.advance(0)
+    assert tenure_fake.group_state(NAME).active_count == 0
+    candidate.close()
 
 
 def test_closing_the_elector_ends_its_wait(tenure_fake: FakeCoordinator) -> None:

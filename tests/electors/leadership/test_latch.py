@@ -19,6 +19,7 @@ import tenure
 from tenure import ElectionOptions, LeaderLatch, UsageError
 from tenure._connect_raft import raft_of
 from tenure.electors.leadership import loop
+from tenure.electors.leadership.campaign import Campaign
 from tenure.electors.leadership.latch import AsyncLeaderLatch
 from tenure.electors.runs.background import background
 from tenure.testing import FakeCoordinator
@@ -215,6 +216,23 @@ def test_latch_releases_lease_when_event_loop_exits() -> None:
         asyncio.run(main(coordinator))
         assert events == ["lost"]
         eventually(lambda: is_free(coordinator), WITHIN_S)
+
+
+def test_latch_releases_lease_after_an_internal_error(
+    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def end_term(*args: object, **kwargs: object) -> None:
+        raise RuntimeError
+
+    async def main() -> None:
+        latch = AsyncLeaderLatch(tenure_fake, "job")
+        await latch.start()
+        assert await latch.wait(WITHIN_S)
+        await latch.close()
+
+    monkeypatch.setattr(Campaign, "end_term", end_term)
+    asyncio.run(main())
+    eventually(lambda: is_free(tenure_fake), WITHIN_S)
 
 
 @pytest.mark.shows("C4")

@@ -10,6 +10,7 @@ import pytest
 
 import tenure
 from tenure.health.elections import check_elections
+from tenure.strategic import RankedStrategy
 from tests.electors.leadership.support import NAME, ranked
 from tests.simulation.elections.world import Machines
 
@@ -136,3 +137,22 @@ def test_crashes_do_not_delay_the_only_replica(service: Service) -> None:
         service.kill_leader()
         service.wait(12)
         assert service.terms[-1] == f"a:{pid}"
+
+
+def test_leader_keeps_its_lease_while_its_strategy_raises(service: Service, caplog: pytest.LogCaptureFixture) -> None:
+    class Faulty(RankedStrategy):
+        def elect(self, candidates: Any, /) -> Any:
+            if is_broken:
+                raise ValueError("broken strategy")
+            return super().elect(candidates)
+
+    is_broken = False
+    service.start("first:1", strategy=Faulty(), rank=2, preempt_after=5)
+    is_broken = True
+    service.start("better:1", **ranked(1))
+    service.wait(30)
+    assert service.terms == ["first:1"]
+    assert "latch.strategy_failed" in caplog.text
+    is_broken = False
+    service.wait(30)
+    assert service.terms == ["first:1", "better:1"]

@@ -22,6 +22,7 @@ from tenure import ElectionOptions, Lease, NotLeaderError, UsageError
 from tenure.electors import FutureLeaderElector, ThreadLeaderElector
 from tenure.electors.runs.background import background
 from tenure.electors.runs.thread_future import ThreadFuture
+from tenure.runtime.thread_pool import ThreadPool, run_in_pool
 from tenure.testing import FakeCoordinator
 from tests.support import eventually
 
@@ -408,6 +409,24 @@ def test_close_cancels_waiting_runs_and_lets_running_ones_finish(coordinator: An
 
 
 @pytest.mark.shows("D1")
+@pytest.mark.parametrize("kind", [FutureLeaderElector, ThreadLeaderElector])
+def test_action_does_not_start_if_its_lease_was_lost_while_it_waited_for_a_thread(
+    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch, kind: Any
+) -> None:
+    async def run_after_loss(pool: ThreadPool, work: Callable[[], None]) -> bool:
+        def lose_and_work() -> None:
+            tenure_fake.lose("job")
+            work()
+
+        return await run_in_pool(pool, lose_and_work)
+
+    monkeypatch.setattr(f"{kind.__module__}.run_in_pool", run_after_loss)
+    ran = threading.Event()
+    result = kind(tenure_fake).run_if_leader_result("job", ran.set).result(WITHIN_S)
+    assert not ran.is_set()
+    assert isinstance(result, tenure.LeaseLost)
+
+
 def test_result_timeout_does_not_cancel_run(threads: Any) -> None:
     proceed = threading.Event()
     future = threads.run_if_leader("job", proceed.wait, WITHIN_S)
