@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import pytest
 
+from tenure.cluster.client.link.connector import TcpConnector
+from tenure.cluster.client.link.direct import call_node
 from tenure.cluster.config import REPLACE_AFTER_S
 from tenure.cluster.net.secrets import Secrets
+from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.replica.drain import DRAIN_TIMEOUT_MIN_S
 from tenure.health.check import find_problems
 from tenure.runtime.address import Address
@@ -114,6 +118,24 @@ async def release_with_another_port_is_rolled_back(world: World) -> None:
     await _roll_out(world, listen=world.config.listen, discover=world.config.discover)
     await world.settle(60.0)
     world.checks.check_records(*world.nodes([world.leading_machine()]))
+    await goes_on(world)
+
+
+async def recovery_reaches_a_replica_that_is_in_its_group(world: World) -> None:
+    """The command checks the replicas first, but the majority may return after it has looked."""
+    await form(world)
+    survivor, *lost = world.machines
+    connector = TcpConnector([], survivor.config.secrets)
+    ask = partial(call_node, world.admin.host.env(), connector, "admin", "operator", survivor.address, 3.0)
+    status, *_ = await ask(Op.LEAVE)
+    world.require(status == Status.REFUSED, "a replica left a group that has a quorum")
+    for machine in lost:
+        machine.crash()
+    await world.sleep(3.0)
+    status, *_ = await ask(Op.RECOVER, 0, False, b"", False)
+    world.require(status == Status.REFUSED, "a replica started a new group before it had left the old one")
+    for machine in lost:
+        machine.start()
     await goes_on(world)
 
 

@@ -318,6 +318,19 @@ async def only_a_spare_that_was_catching_up_survives(world: World) -> None:
     await goes_on(world)
 
 
+async def ephemeral_group_loses_its_majority(world: World) -> None:
+    world.config = replace(world.config, ephemeral=True, data_dir=None)
+    await form(world)
+    for machine in world.machines[1:]:
+        world.destroy(machine)
+    await world.sleep(2.0)
+    await recover(world)
+    world.add()
+    world.add()
+    await world.settle()
+    await goes_on(world)
+
+
 async def old_majority_returns_after_a_recovery(world: World) -> None:
     """A StatefulSet grows again with its old volumes, and the address of the third voter stays silent."""
     await form(world, spares=1)

@@ -21,6 +21,7 @@ from tests.simulation.group.run import Sequence, play_sequence
         sequences.restart_keeps_the_vote,
         sequences.five_to_three_then_crash,
         sequences.slow_spare,
+        sequences.ephemeral_group_loses_its_majority,
         sequences.old_majority_returns_after_a_recovery,
         sequences.last_spare_is_paused_while_the_leader_changes,
         sequences.newcomer_just_after_the_majority_crashed,
@@ -79,6 +80,7 @@ def test_sequence(sequence: Sequence) -> None:
         pytest.param(mistakes.directory_of_a_spare_is_left_over, marks=pytest.mark.shows("N30")),
         pytest.param(mistakes.unused_directory_is_in_the_image, marks=pytest.mark.shows("N30")),
         pytest.param(mistakes.voter_is_removed_by_command, marks=pytest.mark.shows("N31")),
+        mistakes.recovery_reaches_a_replica_that_is_in_its_group,
     ],
 )
 def test_mistake(sequence: Sequence) -> None:
