@@ -14,13 +14,14 @@ from tenure.core.backend import Write
 from tenure.core.values import Record
 from tenure.jobs import NotDone, Run
 from tenure.jobs.admin.recovery import affected_jobs
+from tenure.jobs.model.records import StoredRun
 from tenure.jobs.model.states import HELD
 from tenure.jobs.storage import JobStorage, queues
 from tenure.jobs.storage.encoding import decode_run
 from tenure.runtime.errors import VersionConflictError
 from tenure.runtime.steps import without_loop
 from tenure.testing import Crash, FakeCoordinator, JobDriver
-from tests.jobs.support_jobs import DAY, Service, only, pages, states, stepping
+from tests.jobs.support_jobs import DAY, Service, before_write, only, pages, states, stepping, stored_keys
 from tests.jobs.support_schedules import KINDS, NEVER, PERIOD, Timeline, outcomes, periodic, problem_ids
 from tests.support import eventually
 from tests.support.losses import declare_restore, open_incident
@@ -400,6 +401,36 @@ def test_loop_notices_that_the_attempt_of_a_resumed_item_was_lost(
     assert (len(charges), list(states(tenure_fake).values())) == (1, ["in_doubt"])
 
 
+@pytest.mark.full
+def test_loop_notices_a_second_failover_while_it_checks_its_items(
+    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The first failover loses nothing. The second one loses the item just after the loop has found it."""
+    failovers: list[str] = []
+    attempts: list[int] = []
+    real = JobStorage.peek
+
+    async def peek(storage: JobStorage, key: str) -> StoredRun | None:
+        found = await real(storage, key)
+        if found is not None and found.item is not None and failovers == ["first"]:
+            failovers.append("second")
+            await storage.discard(key, found.revision)
+        return found
+
+    @tenure.job(tenure_fake, "job", each=pages([1]), once_per="run", backoff=(DAY, DAY))
+    def job(run: Run, item: int) -> None:
+        attempts.append(item)
+        if not failovers:
+            failovers.append("first")
+            raise ConnectionError
+
+    monkeypatch.setattr(tenure_fake._backend, "epoch_changes", lambda: len(failovers))
+    monkeypatch.setattr(JobStorage, "peek", peek)
+    job.submit("a")
+    work(job, 1)
+    assert (failovers, attempts, states(tenure_fake)) == (["first", "second"], [1, 1], {})
+
+
 @pytest.mark.parametrize("lost", [False, True])
 def test_empty_loop_does_not_stand_in_for_a_lost_one(tenure_fake: FakeCoordinator, lost: bool) -> None:
     unpaid = [1] * lost
@@ -544,6 +575,30 @@ def test_scheduled_run_that_the_restore_has_erased_is_affected(
     assert service.effects == {1: 1, 2: 1}
     assert outcomes(tenure_fake) == ["completed" if key_ttl else "in_doubt", "completed"]
     assert [times.number(run.doubt.sent) for run in tenure_fake.jobs.runs() if run.doubt] == ([] if key_ttl else [1])
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("requested", [False, True], ids=["scheduled", "run_now"])
+def test_run_that_is_lost_before_the_cursor_moves_to_it_is_created_again(
+    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch, requested: bool
+) -> None:
+    """The failover comes between the two writes, so the cursor names a run that does not exist."""
+    times = Timeline(tenure_fake)
+    work(job := times.periodic("job"))
+    lost: list[str] = []
+
+    def fail_over() -> None:
+        lost.extend(stored_keys(tenure_fake, "job/run/"))
+        tenure_fake.records.delete(lost[0])
+        open_incident(tenure_fake, times.now() - PERIOD)
+
+    before_write(monkeypatch, lambda key, value: key == "job/cursor/job" and b"newest" in value, fail_over)
+    if requested:
+        tenure_fake.jobs.run_now("job")
+    tenure_fake.clock.advance(1 if requested else PERIOD)
+    work(job)
+    assert (len(times.ran), stored_keys(tenure_fake, "job/run/")) == (1, lost)
+    assert outcomes(tenure_fake) == ["completed"]
 
 
 @pytest.mark.shows("E15")
