@@ -154,12 +154,45 @@ def test_resolution_is_kept_while_its_run_is_open(tenure_fake: FakeCoordinator) 
     crash(job)
     assert job.run("a").state == "in_doubt"
     tenure_fake.jobs.resolve("job", "a", done=True)
-    tenure_fake.clock.advance(8 * DAY)
-    sweep_now(job)
+    # The first sweep only starts the resolution's retention.
+    for _ in range(2):
+        tenure_fake.clock.advance(8 * DAY)
+        sweep_now(job)
     assert (shelves(tenure_fake), job.run("a").state) == ({"resolution": 1}, "done")
     tenure_fake.clock.advance(8 * DAY)
     sweep_now(job)
     assert shelves(tenure_fake) == {}
+
+
+@pytest.mark.full
+def test_loop_with_an_expired_id_processes_an_item_that_outlived_the_earlier_loop(fake: FakeCoordinator) -> None:
+    processed: list[int] = []
+
+    def process(run: Run, item: int) -> None:
+        fails_once(run)
+        processed.append(item)
+
+    job = declare(fake, process, each=pages([1]), once_per="run")
+    job.run("a")
+    fake.clock.advance(RETENTION + 1)
+    sweep_now(job)
+    assert (processed, shelves(fake)) == ([1], {"retried": 1})
+    with JobDriver(job, raise_errors=False) as driver:
+        driver.run("a")
+        driver.advance(1)
+    assert (processed, states(fake)) == ([1, 1], {})
+
+
+@pytest.mark.full
+def test_newest_scheduled_run_is_never_deleted(tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Workers rely on it to recognize a run that a frozen worker has created again, or that the store has lost."""
+    job = declare(tenure_fake, every=10)
+    with JobDriver(job) as driver:
+        driver.advance(30)
+    runs = stored_keys(tenure_fake, "job/run/")
+    monkeypatch.setattr(sweep, "HISTORY_LENGTH", 0)
+    sweep_now(job)
+    assert (len(runs), stored_keys(tenure_fake, "job/run/")) == (3, runs[-1:])
 
 
 @both_identities

@@ -6,6 +6,7 @@ import asyncio
 import threading
 from collections.abc import Callable
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -13,9 +14,11 @@ import tenure
 from tenure.core.backend import Write
 from tenure.errors import VersionConflictError
 from tenure.jobs import Run
+from tenure.jobs.attempt.claim import Claim
 from tenure.jobs.storage import JobStorage, access
 from tenure.jobs.storage.access import BackendAccess
 from tenure.jobs.worker import dispatcher
+from tenure.jobs.worker.rescuer import Rescuer
 from tenure.runtime.io_thread import on_io_thread
 from tenure.runtime.steps import without_loop
 from tenure.testing import FakeCoordinator, JobDriver
@@ -23,6 +26,7 @@ from tests.jobs.support_jobs import (
     DAY,
     QUICK,
     Charges,
+    Killed,
     before_write,
     crash,
     frozen,
@@ -45,6 +49,19 @@ RUN = "job/run/job/a"
 
 def worker_names(coordinator: tenure.Coordinator) -> set[str]:
     return without_loop(JobStorage(coordinator).live_workers())
+
+
+def record_claims(monkeypatch: pytest.MonkeyPatch) -> list[Claim]:
+    """Return a list that collects the claim of every subsequent attempt."""
+    claims: list[Claim] = []
+    real = Claim.begin
+
+    async def begin(claim: Claim) -> None:
+        claims.append(claim)
+        await real(claim)
+
+    monkeypatch.setattr(Claim, "begin", begin)
+    return claims
 
 
 # Frozen workers.
@@ -231,6 +248,47 @@ def test_claim_applied_after_lease_ended_is_taken_over(
     assert stored(tenure_fake).state == "done"
 
 
+@pytest.mark.full
+def test_clearing_an_earlier_claim_leaves_the_next_attempt_alone(
+    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Both attempts belong to one worker, so the stored owner does not tell them apart."""
+    claims = record_claims(monkeypatch)
+    rescuer = Rescuer(Mock(storage=JobStorage(tenure_fake)), lambda: None, lambda: False)
+    owners: list[object] = []
+
+    @tenure.job(tenure_fake, "job", **QUICK)
+    def job(run: Run) -> None:
+        if len(claims) == 1:
+            raise ConnectionError
+        claims[0].settled = False
+        rescuer.ended(claims[0])
+        without_loop(rescuer._clear_all())
+        owners.append(stored(tenure_fake).owner)
+
+    job.submit("a")
+    with JobDriver(job, raise_errors=False) as driver:
+        driver.advance(0)
+    assert (owners, stored(tenure_fake).state) == ([claims[0].owner], "done")
+
+
+@pytest.mark.full
+def test_run_is_not_taken_over_while_its_fencing_lease_is_held(
+    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tenure.jobs.attempt.rescue.LEASE_WAIT_S", 0)
+    with pytest.raises(Killed), JobDriver(tenure.job(tenure_fake, "job")(kill)) as dying:
+        dying.run("a")
+    fencing = tenure_fake.acquire("job/job/a", lease_time=60, wait_time=20)
+    assert fencing is not None
+    with JobDriver(stepping(tenure_fake, str)) as driver:
+        driver.advance(0)
+        assert stored(tenure_fake).state == "running"
+        fencing.release()
+        driver.advance(0)
+    assert stored(tenure_fake).state == "done"
+
+
 def test_write_with_lost_response_is_recognized_without_using_an_attempt(
     coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -319,3 +377,17 @@ def test_cancel_succeeds_when_loop_wins_every_write_conflict(
     assert (stored(coordinator).state, len(items), open_keys(coordinator)) == ("cancelled", count, [])
     # The cancellation request must be removed, so that it cannot affect a later run with the same id.
     assert b"cancelling" not in coordinator.records.get("job/control/job").value  # type: ignore[union-attr]  # it was written
+
+
+@pytest.mark.full
+def test_cancel_of_a_loop_reaches_an_item_that_changes_meanwhile(
+    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    crash(tenure.job(tenure_fake, "job", each=pages([1]), once_per="run")(kill))
+
+    def save_progress() -> None:
+        without_loop(JobStorage(tenure_fake).save(stored(tenure_fake, "a:1")))
+
+    before_write(monkeypatch, lambda key, _: key == "job/item/job/1/a", save_progress)
+    tenure_fake.jobs.cancel("job", "a")
+    assert (stored(tenure_fake, "a:1").state, open_keys(tenure_fake)) == ("cancelled", [])

@@ -160,6 +160,37 @@ def test_worker_frozen_past_key_ttl_reports_duplicate_if_call_was_repeated(
     assert charges.effects["ada"] == 1 + len(tenure_fake.jobs.duplicates()) == 1 + repeated
 
 
+@pytest.mark.full
+@pytest.mark.shows("K3")
+def test_worker_frozen_until_its_run_was_deleted_reports_duplicate(tenure_fake: FakeCoordinator) -> None:
+    charges = Charges()
+    successor = stepping(tenure_fake, charges, key_ttl=100)
+
+    def meanwhile() -> None:
+        successor.run("a")
+        tenure_fake.clock.advance(8 * DAY)
+        sweep_now(successor)
+        assert stored_keys(tenure_fake, "job/run/") == []
+
+    stepping(tenure_fake, frozen(tenure_fake, meanwhile, charges), key_ttl=100).run("a")
+    sweep_now(successor)
+    assert (charges.effects["ada"], len(tenure_fake.jobs.duplicates())) == (2, 1)
+    tenure_fake.clock.advance(8 * DAY)
+    sweep_now(successor)
+    assert tenure_fake.jobs.duplicates() == []
+
+
+@pytest.mark.full
+def test_worker_that_loses_its_lease_during_a_call_with_a_lasting_key_reports_the_result(
+    tenure_fake: FakeCoordinator,
+) -> None:
+    """Such a result is usually left to the run's next write, which this worker can no longer make."""
+    failing = stepping(tenure_fake, lambda key: 1 / 0, key_ttl=DAY)
+    stepping(tenure_fake, frozen(tenure_fake, lambda: failing.run("a"), str), key_ttl=DAY).run("a")
+    tenure_fake.clock.advance(DAY)
+    assert stepping(tenure_fake, kill, key_ttl=DAY).run("a").state == "done"
+
+
 @pytest.mark.parametrize("text", ["x" * 400, "\N{BOMB}" * 400])
 def test_long_errors_of_many_attempts_leave_a_small_record(tenure_local: tenure.Coordinator, text: str) -> None:
     job = tenure.job(tenure_local, "job", **QUICK, max_attempts=40)(lambda run: [""].index(text))
@@ -398,6 +429,42 @@ def test_stale_resolution_does_not_resolve_later_call(coordinator: tenure.Coordi
         tokens.append(doubt_of(coordinator).token)
         coordinator.jobs.resolve("job", "a:1", done=False, token=tokens[-1])
         job.run("a")
+
+
+@pytest.mark.full
+def test_operator_can_neither_resolve_nor_retry_a_call_in_progress(
+    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tenure.jobs.admin.api.OWNER_WAIT_S", (0,))
+
+    def charge(key: str) -> None:
+        with pytest.raises(tenure.UsageError, match="is running, not in doubt"):
+            tenure_fake.jobs.resolve("job", "a", done=False)
+        with pytest.raises(tenure.Unavailable, match="is running"):
+            tenure_fake.jobs.retry("job", "a")
+
+    assert stepping(tenure_fake, charge).run("a").state == "done"
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("key_ttl", "answer", "refusal"),
+    [
+        (0, {"step": "receipt"}, "is 'charge', not 'receipt'"),
+        (0, {"incident": True}, "check it separately"),
+        (DAY, {}, "still being retried"),
+    ],
+    ids=["other step", "answer to an incident", "no token between retries"],
+)
+def test_answer_that_may_be_about_another_call_is_refused(
+    tenure_fake: FakeCoordinator, key_ttl: int, answer: dict[str, Any], refusal: str
+) -> None:
+    job = stepping(tenure_fake, lambda key: 1 / 0, key_ttl=key_ttl)
+    for _ in range(2):
+        job.run("a")
+    with pytest.raises(tenure.UsageError, match=refusal):
+        tenure_fake.jobs.resolve("job", "a", done=False, **answer)
+    assert without_loop(JobStorage(tenure_fake).resolutions(stored(tenure_fake))) == []
 
 
 def test_not_done_resolves_only_the_call_that_raised_it(tenure_fake: FakeCoordinator) -> None:

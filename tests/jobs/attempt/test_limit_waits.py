@@ -201,6 +201,33 @@ def test_shutdown_returns_a_waiting_run_to_the_queue(coordinator: tenure.Coordin
     assert calls == ["a"]
 
 
+def test_shutdown_returns_a_waiting_async_run_to_the_queue(coordinator: tenure.Coordinator) -> None:
+    limit = tenure.aio.Limit(coordinator, "api", 1, wait_time=20)
+    blocker = occupy(coordinator)
+    calls: list[str] = []
+    endings: list[str] = []
+
+    async def function(run: Any) -> None:
+        try:
+            async with limit:
+                calls.append(run.id)
+        except BaseException as error:
+            endings.append(type(error).__name__)
+            raise
+
+    declare = tenure.aio.job(coordinator, "job", max_attempts=1)
+
+    async def stop_while_waiting() -> None:
+        async with declare(function) as job:
+            await job.submit("a")
+            await asyncio.to_thread(eventually, lambda: coordinator.state("api").waiters, 10)
+
+    asyncio.run(stop_while_waiting())
+    assert (coordinator.jobs.run("job", "a").state, endings) == ("ready", ["CancelledError"])
+    blocker.release()
+    assert (asyncio.run(declare(function).run("a")).state, calls) == ("done", ["a"])
+
+
 def test_abandoned_call_gives_up_its_slot_and_still_reports_its_result(
     coordinator: tenure.Coordinator, timeouts: Timeouts
 ) -> None:

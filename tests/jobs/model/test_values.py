@@ -168,9 +168,11 @@ def test_result_that_cannot_be_stored_is_returned_as_it_is(
 
 
 def test_later_attempt_gets_the_result_by_calling_with_the_same_key(tenure_fake: FakeCoordinator) -> None:
-    shop = Shop(tenure_fake, DAY)
+    # With a long key_ttl, the crash would come before the step is saved as done.
+    shop = Shop(tenure_fake, key_ttl=100)
     shop.down = True
     state = shop.job.run("a")
+    assert "step 'charge' is done, but" in str(state.error)
     assert (state.state, "no route" in str(state.error), state.doubt) == ("waiting", True, None)
     shop.down = False
     assert shop.job.run("a").state == "done"
