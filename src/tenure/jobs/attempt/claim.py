@@ -288,9 +288,7 @@ class Claim:
         self.lease_state.finish(reason)
 
     def close(self) -> None:
-        """Release the claim's local resources, and tell the worker that the attempt has ended. This is idempotent."""
-        if self not in self.worker.claims:
-            return
+        """Release the claim's local resources, and tell the worker that the attempt has ended."""
         del self.worker.claims[self]
         self._dangerous.pop(self.key, None)
         self.withdraw(LossReason.RELEASED)
