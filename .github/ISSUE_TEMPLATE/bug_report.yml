@@ -25,7 +25,7 @@ body:
     id: doctor
     attributes:
       label: Output of tenure doctor
-      description: Run `tenure doctor --connect TARGET`, where `TARGET` is your store's URL or the address of a Raft node. The output contains host names and the names of your leases and jobs. If you cannot run it, say why.
+      description: Run `tenure doctor --connect TARGET`, where `TARGET` is your store's URL or the address of a Raft node. Read the output before you paste it. It can contain host names, the names of your leases and jobs, run ids, and the messages of your own exceptions. If you cannot run it, say why.
       render: text
     validations:
       required: true
