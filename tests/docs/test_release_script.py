@@ -56,7 +56,8 @@ def release(directory: Path, *arguments: str, running: dict[str, str] = OLD, **f
     (directory / "docker").write_text(DOCKER)
     (directory / "docker").chmod(0o700)
     done = subprocess.run(
-        [ROOT / "deploy/embedded/release.sh", *arguments],
+        # A source ZIP may have lost the permission to execute the script.
+        ["sh", ROOT / "deploy/embedded/release.sh", *arguments],
         cwd=directory,
         env={"PATH": f"{directory}:{os.environ['PATH']}", "HEALTH": "healthy, 0 restarts", **faults},
         capture_output=True,
