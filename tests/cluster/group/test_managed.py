@@ -31,11 +31,15 @@ def test_all_replicas_are_replaced_and_nothing_is_lost(fleet: Fleet, caplog: pyt
     new = [fleet.start() for _ in old]
     fleet.await_ready(*new)
     fleet.close(*old)
-    assert fleet.voters() == set(new)
+    voters_after_closing = fleet.voters()
+    fleet.await_voters(*new)
     record = client.records.get("key")
     assert (record and record.value, lease.confidence) == (b"value", "held")
     warnings = {each.message.split()[0] for each in caplog.records if each.levelname not in ("INFO", "DEBUG")}
-    assert warnings <= {"raft.stalled", "node.delayed"}
+    assert warnings <= {"raft.stalled", "node.delayed", "group.step_failed"}
+    # Closing voters wait only a few seconds for their successors, so after a stall the group may shrink and grow again.
+    if "raft.stalled" not in warnings:
+        assert (voters_after_closing, "group.step_failed" in warnings) == (set(new), False)
     lease.release()
 
 
