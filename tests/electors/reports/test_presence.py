@@ -17,6 +17,7 @@ import pytest
 import tenure
 from tenure.core.limits import ELECTION_RECORDS, RECORD_VALUE_MAX_BYTES
 from tenure.core.values import Outcome, Record
+from tenure.electors.leadership.backoff import LONGEST_S
 from tenure.electors.reports import records as reports
 from tenure.electors.reports import reporter
 from tenure.electors.reports.status import ElectionRefused, forget_election, read_elections, request_step_down
@@ -109,7 +110,8 @@ def test_short_lived_processes_leave_a_bounded_amount_of_data_and_the_lasting_ro
             fleet.close(cron)
         fleet.advance(4)
         assert len(sizes := stored(fleet.observer)) <= 6
-        assert sum(sizes) < 4096
+        # One crash in every 12 seconds is remembered, in about 42 bytes, until it is ``LONGEST_S`` old.
+        assert sum(sizes) < 2048 + 42 * min(number / 3, LONGEST_S / 12)
     found = elections(fleet.observer)
     assert sorted(found) == ["consumer", "report", "retired"]
     assert found["retired"].state == "stopped"
