@@ -47,8 +47,10 @@ def fail(argument: object) -> float:
         ("redis://app:" + "hunter2" * 500 + "@cache is down", "redis://app:***@cache is down"),
         ("cannot reach redis://cache:6379", "cannot reach redis://cache:6379"),
         ("cannot reach http://[::1]:80", "cannot reach http://[::1]:80"),
+        ("Invalid header value b'Bearer sk_live_01234567\\n'", "Invalid header value b'Bearer ***'"),
+        ("Bearer authentication failed", "Bearer authentication failed"),
     ],
-    ids=range(15),
+    ids=range(17),
 )
 def test_passwords_are_masked(text: str, masked: str) -> None:
     assert error_text(text) == masked

@@ -11,7 +11,8 @@ ERROR_MAX_CHARACTERS: Final = 300
 _AFTER_USER: Final = re.compile(r"(://[^\s:/[]*:)(\S+)")
 _PORT: Final = re.compile(r"\d+(?:\W|$)")
 _PARAMETER: Final = re.compile(
-    r"""((?:password|passwd|pwd|secret|token|key) (?: = | ['"]:\ ?(?=['"]) ))  # A keyword, or a key of a dictionary.
+    r"""((?:password|passwd|pwd|secret|token|key) (?: = | ['"]:\ ?(?=['"]) )  # A keyword, or a key of a dictionary.
+    | bearer\ (?=\S{16}) )  # An Authorization header. A shorter word is probably part of a sentence.
     (?: b?\\?(['"]) .*? (?: (?<!\\)\2 | $ ) | [^\s&;'"]+ )""",
     re.IGNORECASE | re.MULTILINE | re.VERBOSE,
 )
