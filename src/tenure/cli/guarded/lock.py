@@ -52,6 +52,8 @@ With --preempt-after, COMMAND is also stopped as if by SIGTERM when a better pro
 for that long, or on a 'step-down'. Use these with --wait, and let a service manager start the
 command again.
 
+This command is provisional, so a minor release of tenure may change it.
+
 exit status: that of COMMAND (128 + n if it was killed by signal n), or:
   1          COMMAND succeeded, but the lease was lost
   2          usage error
