@@ -263,7 +263,6 @@ def test_rejected_extension_loses_lease_immediately(answer: list[int]) -> None:
     simulate(scenario)
 
 
-@pytest.mark.shows("A7")
 @pytest.mark.parametrize("answer", [[int(Status.BAD_REQUEST)], [int(Status.OK), "soon"]], ids=["refused", "malformed"])
 @pytest.mark.shows("I8")
 def test_unexpected_reply_does_not_extend_a_lease(answer: list[object]) -> None:
@@ -323,6 +322,7 @@ def test_refused_check_does_not_verify_a_lease() -> None:
     simulate(scenario)
 
 
+@pytest.mark.shows("A7")
 def test_a_lease_that_is_not_extended_warns_once_near_its_end(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(world: World) -> None:
         lease = await world.aio.acquire("job", lease_time=10)

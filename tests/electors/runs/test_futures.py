@@ -408,7 +408,6 @@ def test_close_cancels_waiting_runs_and_lets_running_ones_finish(coordinator: An
         elector.close(limit=-1)
 
 
-@pytest.mark.shows("D1")
 @pytest.mark.parametrize("kind", [FutureLeaderElector, ThreadLeaderElector])
 def test_action_does_not_start_if_its_lease_was_lost_while_it_waited_for_a_thread(
     tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch, kind: Any
@@ -427,6 +426,7 @@ def test_action_does_not_start_if_its_lease_was_lost_while_it_waited_for_a_threa
     assert isinstance(result, tenure.LeaseLost)
 
 
+@pytest.mark.shows("D1")
 def test_result_timeout_does_not_cancel_run(threads: Any) -> None:
     proceed = threading.Event()
     future = threads.run_if_leader("job", proceed.wait, WITHIN_S)
