@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 import tenure
+from tenure.cli.child_process import free_ports
 from tests.docs.markdown import examples, markdown_files, typed
 from tests.docs.support_shop import open_shop
 from tests.docs.support_terminals import Reader, as_replica, create_certificate, the_one_of
@@ -36,11 +37,11 @@ def test_every_example_is_run_here() -> None:
     "how", [signal.SIGKILL, pytest.param(signal.SIGINT, marks=pytest.mark.quick)], ids=["kill", "ctrl-c"]
 )
 def test_second_process_takes_over_with_a_higher_token(tmp_path: Path, how: signal.Signals) -> None:
-    with Reader(tmp_path) as reader:
+    with Reader(tmp_path, free_ports(9)) as reader:
         reader.save("leader.py", EXAMPLES["election"])
         first = the_one_of([reader.start("exec python leader.py")], "leading with")
         second = reader.start("exec python leader.py")
-        with tenure.connect(f"127.0.0.1:{reader.ports[0]}", timeout=30) as client:
+        with tenure.connect(f"127.0.0.1:{reader.ports[-1]}", timeout=30) as client:
             eventually(lambda: client.state("consumer").waiting, 30, "the second copy waits")
         assert "leading with" not in second.printed()
         reader.run(re.findall(r"`(echo .*?)`", read("README.md"))[0])
@@ -52,6 +53,12 @@ def test_second_process_takes_over_with_a_higher_token(tmp_path: Path, how: sign
         assert old < new
         if how == signal.SIGINT:
             assert first.process.returncode == 0
+
+
+def test_standalone_nodes_do_not_reuse_the_data_of_the_first_example() -> None:
+    """An address has its own data directory. A node that found that of the example would remain a group of one."""
+    (address,) = re.findall(r'join\("(.*?)"', EXAMPLES["election"])
+    assert address not in typed("README.md", "python -m cluster node")
 
 
 def test_election_runs_with_the_production_line_and_a_strategy(tmp_path: Path) -> None:

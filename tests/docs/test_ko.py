@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+from tenure.cli.child_process import free_ports
 from tests.docs.markdown import examples, typed
 from tests.docs.support_terminals import Reader, the_one_of
 from tests.support import eventually
@@ -34,7 +35,7 @@ def test_election_examples_are_those_of_the_readme() -> None:
 
 
 def test_commands_show_the_leader_and_make_it_step_down(tmp_path: Path) -> None:
-    with Reader(tmp_path) as reader:
+    with Reader(tmp_path, free_ports(9)) as reader:
         reader.save("leader.py", examples("docs/ko.md")["election"])
         the_one_of([reader.start("exec python leader.py")], "리더입니다")
         standby = reader.start("exec python leader.py")
