@@ -37,8 +37,6 @@ GRANTS = 20
 GRANTS_WITHIN_S = 60.0
 # A generous timeout, because the machine may be busy.
 TIMEOUT_S = 60.0
-# Skip the test if the processes wait for a CPU for more than this fraction of their runnable time.
-STARVED = 0.9
 # Connect faster than idle handshakes time out (1,000 per HANDSHAKE_TIMEOUT_S), so that the node stays at its limit and
 # keeps evicting the oldest.
 SILENT_PER_S = 300
@@ -73,7 +71,7 @@ def test_group_under_attack_grants_quickly_with_bounded_memory(tmp_path: Path) -
     allow_descriptors(DESCRIPTORS)
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if limit != resource.RLIM_INFINITY and limit < DESCRIPTORS:
-        pytest.skip(f"the test needs {DESCRIPTORS} file descriptors, but the limit is {limit}")
+        pytest.fail(f"the test needs {DESCRIPTORS} file descriptors, but the limit is {limit}")
     bomb = tmp_path / "the bomb went off"
     with NodeGroup(tmp_path) as group, tenure.connect(group.endpoints, timeout=TIMEOUT_S) as coordinator:
         text = {"text": "x" * 4000}
@@ -83,22 +81,18 @@ def test_group_under_attack_grants_quickly_with_bounded_memory(tmp_path: Path) -
         assert all(held)
         attack = ConnectionFlood()
         legitimate = LegitimateClient(group, coordinator, attack)
-        skip_reason = ""
         try:
             with attack.running():
                 _run_attack(legitimate, group, attack, bomb)
         except (AssertionError, tenure.CoordinationError) as error:
-            skip_reason = legitimate.skip_reason()
-            if not skip_reason:
-                raise AssertionError(
-                    f"{error}\n{attack.completed}, turned away {attack.disconnected}, faults {attack.faults}"
-                ) from error
+            raise AssertionError(
+                f"{error}\n{attack.completed}, turned away {attack.disconnected}, faults {attack.faults}\n"
+                f"{legitimate.describe_load()}"
+            ) from error
         peaks = {node.address: peak_kb(node.pid) for node in group.nodes}
         assert max(peaks.values()) < RSS_MAX_KB, peaks
         assert not [node.address for node in group.nodes if "Traceback" in node.log()], group.logs()
         assert not bomb.exists()
-        if skip_reason:
-            pytest.skip(skip_reason)
         assert all(lease.release() for lease in held[:5]), "existing leases must survive the attack"
 
 
@@ -172,12 +166,9 @@ class LegitimateClient:
             counted += was_saturated and self.saturated()
         return took
 
-    def skip_reason(self) -> str:
-        """Return a reason to skip the test if CPU starvation makes the timings meaningless, or an empty string."""
+    def describe_load(self) -> str:
         had = self._cpu_times().since(self._began)
-        if had.waited_s < STARVED * (had.ran_s + had.waited_s):
-            return ""
-        return f"the machine is too busy: the processes ran for {had.ran_s:.1f} s and waited for {had.waited_s:.1f} s"
+        return f"the processes ran for {had.ran_s:.1f} s, and waited for a CPU for {had.waited_s:.1f} s"
 
     def _grant(self, name: str, new: bool) -> Grant:
         at = boot_clock()
