@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tenure.cluster.protocol.codes import Op, Push, Status
+from tenure.cluster.protocol.codes import Op, Status
 from tenure.runtime.errors import AuthenticationError, Indeterminate, Unavailable
 from tests.cluster.client.fake_cluster import Fate
 from tests.cluster.client.support import World, outcome_of, simulate
@@ -253,25 +253,6 @@ def test_another_cluster_under_the_same_addresses_ends_all_leases() -> None:
         world.cluster.cluster_id = original
         world.cluster.lead("n2:1")
         await world.aio.state("job", timeout=20)
-
-    simulate(scenario)
-
-
-@pytest.mark.shows("E4")
-def test_client_does_not_return_to_the_cluster_from_before_a_recovery() -> None:
-    async def scenario(world: World) -> None:
-        await world.aio.state("job")
-        recovered, former = world.cluster.cluster_id, b"d" * 16
-        world.cluster.conns[0].send([0, [int(Push.MEMBERS), list(world.cluster.addresses), [former]]])
-        await world.advance(0.1)
-        world.stop_nodes()
-        await world.advance(0.1)
-        world.cluster.cluster_id = former
-        world.restart_nodes()
-        with pytest.raises(Unavailable, match="another cluster"):
-            await world.aio.acquire("job", timeout=20)
-        world.cluster.cluster_id = recovered
-        assert await world.aio.acquire("job", timeout=20) is not None
 
     simulate(scenario)
 

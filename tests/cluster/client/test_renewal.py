@@ -247,7 +247,11 @@ def test_lost_lease_is_freed_although_session_continues() -> None:
 
 @pytest.mark.shows("A11")
 @pytest.mark.quick
-@pytest.mark.parametrize("fate", [SEVERED_AFTER, Fate(answer=[int(Status.BAD_REQUEST)])], ids=["lost", "refused"])
+@pytest.mark.parametrize(
+    "fate",
+    [SEVERED_AFTER, Fate(answer=[int(Status.BAD_REQUEST)]), Fate(answer=[int(Status.OK), "soon"])],
+    ids=["lost", "refused", "malformed"],
+)
 def test_failed_renewal_is_retried_soon(fate: Fate) -> None:
     async def scenario(world: World) -> None:
         lease = await held(world, "job", 3)
@@ -276,17 +280,6 @@ def test_holders_are_notified_immediately_when_session_ends() -> None:
         with pytest.raises(Exception, match="session"):
             leases[0].check()
         assert await leases[0].release() is False
-
-    simulate(scenario)
-
-
-def test_renewals_continue_after_a_malformed_reply() -> None:
-    async def scenario(world: World) -> None:
-        lease = await held(world, "job", 3)
-        world.cluster.once(Op.SESSION_RENEW, Fate(answer=[int(Status.OK), "soon"]))
-        await world.advance(10)
-        assert lease.confidence == "held"
-        assert await lease.release() is True
 
     simulate(scenario)
 
