@@ -25,7 +25,7 @@ body:
     id: doctor
     attributes:
       label: Output of tenure doctor
-      description: Run `tenure doctor --connect TARGET`, where `TARGET` is your store's URL or the address of a Raft node. Read the output before you paste it. It can contain host names, the names of your leases and jobs, run ids, and the messages of your own exceptions. If you cannot run it, say why.
+      description: Run `tenure doctor --connect TARGET`, where `TARGET` is your store's URL or the address of a running Raft node. Read the output before you paste it. It can contain host names, the names of your leases and jobs, run ids, and the messages of your own exceptions. If you cannot run it, say why.
       render: text
     validations:
       required: true
@@ -33,5 +33,5 @@ body:
     id: logs
     attributes:
       label: Logs
-      description: Paste any traceback, and the messages of the `tenure` logger from all processes that were involved.
+      description: Paste any traceback, and the messages of the `tenure` logger from all processes that were involved, preferably at the level `INFO`.
       render: text
