@@ -121,6 +121,7 @@ def test_items_of_a_rare_schedule_expire_although_its_latest_runs_are_kept(fake:
     assert shelves(fake) == {"scheduled": 2}
 
 
+@pytest.mark.full
 @pytest.mark.shows("K36")
 def test_failure_of_a_schedule_stays_visible_for_the_retention(fake: FakeCoordinator) -> None:
     divisors = iter([0])
@@ -240,6 +241,7 @@ def reads(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
     return counts
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("kind", ["runs", "run", "item"])
 def test_sweep_reads_about_what_it_deletes(tenure_fake: FakeCoordinator, reads: Counter[str], kind: str) -> None:
     items: list[int] = []
@@ -261,6 +263,7 @@ def test_sweep_reads_about_what_it_deletes(tenure_fake: FakeCoordinator, reads: 
     assert reads.total() <= 2 * FIRST_PAGE
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("tenants", "duration"), [(2, 330)])
 @pytest.mark.parametrize("other", ["done", "failed"])
 def test_frequent_loop_stays_bounded_beside_another_loop_that_is_kept(

@@ -164,6 +164,7 @@ def test_queue_with_dead_thread_does_not_report_successful_flush() -> None:
     assert not feed.close(0.01)
 
 
+@pytest.mark.full
 def test_hanging_sink_does_not_block_runs_and_its_queue_is_bounded(caplog: pytest.LogCaptureFixture) -> None:
     sink, memory = BadSink(hangs=True), MemorySink()
     coordinator: Any = StubCoordinator()

@@ -238,6 +238,7 @@ def test_failing_metrics_do_not_affect_runs(error: type[BaseException], caplog: 
         assert caplog.text.count(f"listener.failed listener=BadMetrics call={method}") == 3
 
 
+@pytest.mark.full
 def test_hanging_listener_does_not_delay_release_and_its_queue_is_bounded(caplog: pytest.LogCaptureFixture) -> None:
     bad, notes = BadListener(hangs=True), RecordingListener()
     coordinator: Any = StubCoordinator()

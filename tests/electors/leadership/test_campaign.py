@@ -183,6 +183,7 @@ def test_dead_candidate_does_not_preempt(election: Election) -> None:
     assert election.terms() == ["rank2"]
 
 
+@pytest.mark.full
 def test_restarts_under_one_node_id_do_not_add_up(election: Election) -> None:
     assert election.start(2).wait(20)
     for _ in range(4):

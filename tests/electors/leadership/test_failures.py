@@ -104,6 +104,7 @@ def test_first_failure_moves_the_work_to_another_replica_and_a_step_down_returns
     eventually(lambda: leaders.calls == ["sick", "healthy", "sick"])
 
 
+@pytest.mark.full
 @pytest.mark.shows("M13")
 def test_failing_workers_interrupt_ever_more_rarely_and_lead_after_their_repair(leaders: Leaders) -> None:
     repaired = fail_in_four_workers(leaders, ranked(1, preempt_after=2), ranked(2, preempt_after=2))

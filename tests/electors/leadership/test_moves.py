@@ -90,6 +90,7 @@ def test_replicas_that_have_all_hung_take_turns(service: Service) -> None:
     assert service.terms[:6] == list("abcabc")
 
 
+@pytest.mark.full
 @pytest.mark.shows("O1")
 @pytest.mark.parametrize(
     ("start_s", "errors", "red_at"),

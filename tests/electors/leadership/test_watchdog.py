@@ -122,6 +122,7 @@ def test_standby_with_a_blocked_event_loop_passes_the_lease_on_and_is_reported(
     asyncio.run(blocks_the_loop())
 
 
+@pytest.mark.full
 def test_coroutine_that_times_out_again_and_again_stays_a_problem_until_it_works(
     leaders: Leaders, caplog: pytest.LogCaptureFixture
 ) -> None:

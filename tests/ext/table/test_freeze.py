@@ -130,6 +130,7 @@ def test_each_record_of_a_nearly_full_small_index_is_serialized_once() -> None:
     assert all(with_records(52, seed).snapshot() == expected for seed in range(300))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("fill", [filled, with_records])
 def test_freeze_time_is_independent_of_table_size(fill: Callable[[int], LeaseTable]) -> None:
     """Freezing a table of five million leases used to take 0.5 s."""
@@ -147,6 +148,7 @@ def test_freeze_time_is_independent_of_table_size(fill: Callable[[int], LeaseTab
     assert many < 20 * few, f"{many:.3f} ms against {few:.3f} ms"
 
 
+@pytest.mark.full
 def test_serializing_frozen_table_releases_gil() -> None:
     table = filled(100_000)
     expected = table.snapshot()

@@ -207,6 +207,7 @@ def test_stable_records_are_listed_once_despite_concurrent_writes(seed: int) -> 
     assert [row[1:] for row in whole] == [table.record(row[0]) for row in whole]
 
 
+@pytest.mark.full
 def test_record_listing_takes_one_call_once_sorted() -> None:
     table = LeaseTable()
     client = TableClient(table)

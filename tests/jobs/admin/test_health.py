@@ -132,6 +132,7 @@ def test_run_that_keeps_failing_is_a_problem_until_it_succeeds(tenure_fake: Fake
         assert problem_ids(tenure_fake) == []
 
 
+@pytest.mark.full
 def test_items_that_keep_failing_are_a_problem_until_the_service_returns(tenure_fake: FakeCoordinator) -> None:
     divisor = [0]
     job = tenure.job(tenure_fake, "job", each=pages(range(12), 12), once_per="item", late_after=LATE_S)
@@ -352,6 +353,7 @@ def test_failed_schedule_reports_its_attempt(tenure_fake: FakeCoordinator, caplo
         assert driver.coordinator.jobs.run("report", id).attempts == 1
 
 
+@pytest.mark.full
 @pytest.mark.shows("L24")
 def test_first_failure_is_logged_as_an_error_and_an_outage_causes_no_flood(
     tenure_fake: FakeCoordinator, caplog: pytest.LogCaptureFixture

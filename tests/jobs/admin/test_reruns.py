@@ -56,6 +56,7 @@ def test_rerun_processes_only_the_missing_items(fake: FakeCoordinator, once_per:
         assert bank.effects == {(*args, customer): 1 for customer in (0, 1, 3, 4, 5, 20)}
 
 
+@pytest.mark.full
 @both_identities
 def test_rerun_of_a_scheduled_loop_survives_every_crash(once_per: str) -> None:
     for crash in every_crash():
@@ -354,6 +355,7 @@ class Nights:
 both_ways_to_miss = pytest.mark.parametrize("missed_by", ["pause", "failure"])
 
 
+@pytest.mark.full
 @both_ways_to_miss
 def test_recent_loop_is_revived_while_older_items_expire(tenure_fake: FakeCoordinator, missed_by: str) -> None:
     nights = Nights(tenure_fake, missed_by)
@@ -364,6 +366,7 @@ def test_recent_loop_is_revived_while_older_items_expire(tenure_fake: FakeCoordi
     assert (nights.bank.effects["night 14"], nights.bank.effects["month 2"]) == (1, 1)
 
 
+@pytest.mark.full
 @both_ways_to_miss
 def test_loop_needs_force_once_the_items_of_its_predecessor_expire(
     tenure_fake: FakeCoordinator, missed_by: str

@@ -49,6 +49,7 @@ def refuse(*_: object) -> None:
 # The identity of an item.
 
 
+@pytest.mark.full
 @pytest.mark.shows("L10")
 def test_outage_that_outlasts_the_interval_charges_each_unpaid_invoice_once(tenure_fake: FakeCoordinator) -> None:
     service, unpaid, back_at = Service(knows_keys=True), [1, 2, 3, 4, 5], tenure_fake.clock.now() + 15

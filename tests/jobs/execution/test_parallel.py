@@ -35,6 +35,7 @@ def test_items_run_concurrently_up_to_the_limit(coordinator: tenure.Coordinator)
     assert (service.effects, coordinator.jobs.run("job", "a").items) == (Counter(range(32)), 32)
 
 
+@pytest.mark.full
 def test_started_loop_saves_its_position_for_many_items_at_once(
     tenure_local: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -52,6 +53,7 @@ def test_started_loop_saves_its_position_for_many_items_at_once(
     assert writes.count("job/run/job/a") < 20
 
 
+@pytest.mark.full
 def test_item_that_kills_its_worker_does_not_fail_the_items_beside_it(tenure_local: tenure.Coordinator) -> None:
     service, together = Service(knows_keys=True), threading.Barrier(4)
 

@@ -232,6 +232,7 @@ async def make_due(coordinator: tenure.Coordinator, id: str) -> None:
     await JobStorage(coordinator).save(run)
 
 
+@pytest.mark.full
 @pytest.mark.shows("L16")
 @pytest.mark.usefixtures("tiny_group")
 @pytest.mark.parametrize("loop", [False, True], ids=["run", "loop"])
@@ -251,6 +252,7 @@ def test_failing_schedule_leaves_room_for_other_jobs(tenure_fake: FakeCoordinato
     assert outage.sent == [0]
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("tiny_group")
 def test_finished_scheduled_loops_make_room_for_the_next(tenure_fake: FakeCoordinator) -> None:
     fill_to(tenure_fake, FULL_THRESHOLD - 0.05)
@@ -285,6 +287,7 @@ def nightly(fake: FakeCoordinator, paid: list[str], invoices: Callable[[], int],
     return tenure.job(fake, "job", each=unpaid, once_per="item", **options)(lambda run, item: paid.append(item))
 
 
+@pytest.mark.full
 @pytest.mark.shows("M21")
 @pytest.mark.usefixtures("tiny_group")
 def test_loops_that_fill_their_share_warn_early_and_resume_by_themselves(tenure_fake: FakeCoordinator) -> None:
@@ -306,6 +309,7 @@ def test_loops_that_fill_their_share_warn_early_and_resume_by_themselves(tenure_
         assert [each for each in tenure_fake.problems() if each.area == "job"] == []
 
 
+@pytest.mark.full
 @pytest.mark.shows("M21")
 @pytest.mark.usefixtures("tiny_group")
 def test_loop_that_cannot_fit_is_freed_as_the_docs_describe(tenure_fake: FakeCoordinator) -> None:

@@ -144,6 +144,7 @@ def slow_tenant(times: Timeline, first_s: float, retry_s: float, retries: list[s
     return job
 
 
+@pytest.mark.full
 @pytest.mark.shows("M23")
 @pytest.mark.parametrize("catch_up", ["latest", "none"])
 @pytest.mark.parametrize(("first_s", "retry_s"), [(1.1, 1.1), (1.0, 7.0)])
