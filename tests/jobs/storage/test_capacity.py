@@ -104,16 +104,21 @@ def test_busy_worker_shrinks_runs_without_waiting_for_the_next_sweep(
 
 @pytest.mark.parametrize("filled", [FULL_THRESHOLD - 0.005, pytest.param(0.0, marks=pytest.mark.campaign)])
 @pytest.mark.full
+@pytest.mark.timeout(900)
 def test_submit_is_refused_while_open_runs_can_still_finish_and_be_cancelled(
     tenure_local: tenure.Coordinator, filled: float
 ) -> None:
     fill(tenure_local, filled)
     job = tenure.job(tenure_local, "job")(lambda run, text: run.step("charge", lambda key: text[:4000]))
+    ids = itertools.count()
     with pytest.raises(tenure.Unavailable, match="reserved so that open runs can finish"):
-        all(job.submit(str(number), "x" * 16_000) for number in itertools.count())
+        all(job.submit(str(number), "x" * 16_000) for number in ids)
+    last_accepted = str(next(ids) - 2)
     assert not job.submit("0", "")
     tenure_local.jobs.cancel("job", "0")
     with job:
+        # Listing thousands of large runs again and again would take most of the worker's CPU time.
+        eventually(lambda: tenure_local.jobs.run("job", last_accepted).state == "done", 600)
         eventually(lambda: not open_keys(tenure_local), 100)
         assert job.submit("later", "")
     assert [tenure_local.jobs.run("job", id).state for id in "01"] == ["cancelled", "done"]
