@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 import tenure
+from tenure.cluster.client.link.direct import KEPT_MAX
 from tenure.cluster.client.renewal import RENEW_SPREAD, RenewSessionRequest
 from tenure.core.lease_state import RENEW_AT
 from tenure.runtime.env import boot_clock
@@ -36,7 +37,8 @@ def test_cost_per_spare_is_constant_up_to_a_thousand() -> None:
 
 @pytest.mark.timeout(1800)
 def test_cost_of_forming_grows_in_proportion_up_to_five_hundred() -> None:
-    test_cost.test_cost_of_forming_grows_in_proportion(50, 500)
+    """A group of up to ``KEPT_MAX`` is no baseline, because its founders can keep all their connections open."""
+    test_cost.test_cost_of_forming_grows_in_proportion(2 * KEPT_MAX, 500)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads CPU times from /proc")
