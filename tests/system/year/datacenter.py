@@ -24,8 +24,8 @@ NAME = "shop"
 HUB = f"{NETWORK}.254"
 # The address that has been free for longest is used next, so a long run uses each of them several times.
 ADDRESSES = 32
-# Enough for a journal at its longest, and another one that was set aside.
-DISK_BYTES = 256 << 20
+# A journal at its longest and another one that was set aside must leave half of it free, or the health check warns.
+DISK_BYTES = 512 << 20
 # The time from SIGTERM until a machine must have stopped, as in Kubernetes.
 GRACE_PERIOD_S = 30
 PATIENCE_S = 60
