@@ -36,6 +36,10 @@ TESTS = (
     # These limit or measure the memory of a process, and AddressSanitizer needs much more.
     "--ignore=tests/ext/table/test_memory.py",
     "--ignore=tests/cluster/net/test_tls_memory.py",
+    # These compare times, which would mostly be those of AddressSanitizer's allocator.
+    "--ignore=tests/ext/table/test_costs.py",
+    "--deselect=tests/ext/table/test_freeze.py::test_freeze_time_is_independent_of_table_size",
+    "--deselect=tests/ext/table/test_queries.py::test_scan_is_not_slower_during_index_growth",
 )
 COMPILED_PARSERS = ("frames", "table", "state", "peer", "journal")
 
@@ -70,7 +74,7 @@ def run_sanitized(copy: Path, *arguments: str) -> None:
     assert status == 0
 
 
-@pytest.mark.timeout(3600 + 60 * seed_factor())
+@pytest.mark.timeout(7200 + 60 * seed_factor())
 def test_sanitizers_find_nothing_in_the_compiled_modules(tmp_path: Path) -> None:
     copy_checkout(tmp_path)
     build(tmp_path)
