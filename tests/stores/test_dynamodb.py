@@ -5,6 +5,8 @@ from __future__ import annotations
 import socket
 import sys
 from collections.abc import Iterator
+from contextlib import closing
+from http.client import HTTPConnection
 from typing import Any
 
 import pytest
@@ -33,7 +35,11 @@ class Moto(Server):
         self.command = [sys.executable, "-c", MOTO, str(self.port)]
 
     def execute(self, *words: Any) -> Any:
-        socket.create_connection(("127.0.0.1", self.port), 1).close()
+        """Send a real request, because moto loads most of its code during the first one."""
+        headers = {"X-Amz-Target": "DynamoDB_20120810.ListTables", "Content-Type": "application/x-amz-json-1.0"}
+        with closing(HTTPConnection("127.0.0.1", self.port, timeout=30)) as connection:
+            connection.request("POST", "/", "{}", headers)
+            assert connection.getresponse().status == 200
 
 
 @pytest.fixture(scope="module")
