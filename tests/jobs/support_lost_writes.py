@@ -178,7 +178,10 @@ class Shop:
                     return False
             return True
 
-        until(settled, "every run has finished or needs an operator")
+        try:
+            until(settled, "every run has finished or needs an operator")
+        except AssertionError as error:
+            raise AssertionError(f"these runs are still open: {[run for run in found if not waits(run)]}") from error
         return found
 
     def repeated(self) -> set[str]:
