@@ -21,6 +21,7 @@ from hypothesis.internal import constants_ast
 from hypothesis.internal.conjecture import providers
 
 import pytest_tenure
+from tenure.electors import context
 from tenure.runtime import logs
 from tests.support import stalls, tiers
 from tests.support.fake_time import repeatable_fake_time as repeatable_fake_time
@@ -81,6 +82,13 @@ def short_garbage_collections() -> None:
 def fresh_warnings() -> None:
     """Let each test see the warnings that a process logs only once."""
     logs._warned.forget()
+
+
+@pytest.fixture(autouse=True)
+def no_leases_in_context() -> None:
+    """Keep a lock that an earlier test has not released from being this test's ``current_lease()``."""
+    context.leases.set(())
+    context.locks.set(())
 
 
 def pytest_sessionfinish() -> None:
