@@ -15,7 +15,7 @@ from unittest.mock import Mock
 import pytest
 
 import tenure
-from tenure.core.backend import OutboxRow
+from tenure.core.backend import OUTBOX_LIST, OutboxRow
 from tenure.jobs.decorators import definition_of
 from tenure.jobs.storage import JobStorage
 from tenure.jobs.storage.access import BackendAccess
@@ -113,6 +113,9 @@ def test_worker_takes_rows_that_commit_out_of_order(
         monkeypatch.setattr(dispatcher.JobDispatcher, "_woken", lambda self, name: None)
     psycopg = pytest.importorskip("psycopg")
     with crediting(shop, store) as job, psycopg.connect(shop.url) as slow, psycopg.connect(shop.url) as quick:
+        # A submission only notifies a worker that was already waiting when the row was inserted.
+        waiting = f"SELECT client FROM tenure.tenure_waiting WHERE list = '{OUTBOX_LIST}'"
+        eventually(lambda: store.jobs.names() and shop.query(waiting), PATIENCE_S, "the worker waits for rows")
         # Two transactions with the same ids in opposite order must not deadlock.
         for db, id in ((slow, "x"), (quick, "y"), (slow, "y"), (quick, "x"), (slow, "slow"), (quick, "quick")):
             job.submit(id, connection=db)
