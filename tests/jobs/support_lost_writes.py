@@ -158,7 +158,13 @@ class Shop:
     def held(self) -> set[str]:
         """Wait until an incident has stopped all that it will stop, and return the jobs whose runs it holds."""
         until(self.coordinator.jobs.incident, "an incident is open")
-        runs = self._settled(lambda run: run.state == "in_doubt" or (run.state, run.error) == ("ready", HELD))
+
+        def waits(run: RunState) -> bool:
+            # If the schedule's cursor has not reached a run, no worker claims the run, so it is not marked as held.
+            is_held = run.error == HELD or (run.job, run.error) == ("schedule", None)
+            return run.state == "in_doubt" or (run.state == "ready" and is_held)
+
+        runs = self._settled(waits)
         return {run.job for run in runs if run.job not in SCHEDULED and run.job != "schedule"}
 
     def _settled(self, waits: Callable[[RunState], bool]) -> list[RunState]:

@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
 import shutil
 import subprocess
+import threading
 import time
 from collections.abc import Callable, Iterator
 from datetime import datetime, timezone
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
 import tenure
 from tenure.cli import main
 from tenure.jobs.attempt import step_table
+from tenure.jobs.execution import ticker
 from tenure.jobs.storage import JobStorage
 from tenure.stores.rules import losses
 from tests.cluster.test_backup import run_json
@@ -546,13 +550,34 @@ def test_keyed_steps_continue_when_redis_keeps_its_data(event: str) -> None:
 # Raft.
 
 
+@contextlib.contextmanager
+def schedule_half_started() -> Iterator[None]:
+    """Stop the schedule during the block, after it has created a run and before it moves its cursor to that run."""
+    reached, released = threading.Event(), threading.Event()
+    advance = ticker._advance
+
+    async def delayed(job: Any, cursor: Any, decision: Any, run: Any) -> bool:
+        while job.name == "schedule" and run is not None and not released.is_set():
+            reached.set()
+            await asyncio.sleep(0.01)
+        return await advance(job, cursor, decision, run)
+
+    with mock.patch.object(ticker, "_advance", delayed):
+        try:
+            until(reached.is_set, "the schedule has created a run")
+            yield
+        finally:
+            released.set()
+
+
 @pytest.mark.parametrize("restored", [False, True], ids=["backup and restart", "restore"])
 def test_backup_of_a_raft_group(tmp_path: Path, restored: bool) -> None:
     with NodeGroup(tmp_path, 1) as group:
         (node,) = group.nodes
 
         def back_up() -> None:
-            run_json(["snapshot", "save", "backup", "--connect", group.endpoints], tmp_path)
+            with schedule_half_started() if restored else contextlib.nullcontext():
+                run_json(["snapshot", "save", "backup", "--connect", group.endpoints], tmp_path)
 
         def restart() -> None:
             if not restored:
