@@ -62,8 +62,8 @@ class Promises:
             ]
         if self.raft_group:
             return [
-                "Leases are granted as long as a majority of the members is available.",
-                "Records survive the loss of a minority of the members.",
+                "Leases are granted as long as a majority of the voters is available.",
+                "Records survive the loss of a minority of the voters.",
                 "Waiting clients are served in order, without polling.",
                 "Lease expiry uses the Raft group's internal clock, and does not depend on wall clocks.",
                 "Tokens and events are ordered across all names.",
