@@ -1,6 +1,6 @@
-"""``tenure.serve``: a main loop that runs jobs, schedules, latches and supervisors until SIGTERM or Ctrl-C.
+"""``tenure.serve``: a main loop that runs leaders, jobs and other services until SIGTERM or Ctrl-C.
 
-It restores the previous signal handlers when it returns.
+It restores the previous signal handlers when it returns. The web integrations share its ``ServiceGroup``.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import threading
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Any, Final, Protocol
 
+from tenure.electors.runs.background import background
 from tenure.runtime.errors import UsageError
 from tenure.runtime.forks import this_process
 
@@ -35,8 +36,33 @@ class AsyncService(Protocol):
     def close(self) -> Awaitable[object]: ...
 
 
+class ServiceGroup:
+    """Services that shut down together, which takes as long as the slowest of them needs."""
+
+    def __init__(self) -> None:
+        self._stops: list[Callable[[], object]] = []
+        self._waits: list[Callable[[], Awaitable[object]]] = []
+
+    def add(self, stop: Callable[[], object], wait: Callable[[], Awaitable[object]] | None = None) -> None:
+        """Add a service. ``stop`` is idempotent and does not block, and ``wait`` returns once its work has ended."""
+        self._stops.append(stop)
+        if wait is not None:
+            self._waits.append(wait)
+
+    def stop(self) -> None:
+        """Tell all services to stop, without waiting."""
+        for stop in self._stops:
+            stop()
+
+    async def close(self) -> None:
+        """Stop all services, and wait for the work that is in progress."""
+        self.stop()
+        # During an outage, each wait may last until its own timeout.
+        await asyncio.gather(*(wait() for wait in self._waits))
+
+
 def serve(*services: Service) -> None:
-    """Start ``services``, block until SIGTERM or Ctrl-C, and then close them in reverse order.
+    """Start ``services``, block until SIGTERM or Ctrl-C, and then stop them all at once.
 
     Shutdown is graceful: jobs and schedules stop starting new runs and items, work in progress finishes, and its leases
     are released. The previous signal handlers are restored before shutdown begins, so a second SIGTERM terminates the
@@ -44,7 +70,8 @@ def serve(*services: Service) -> None:
 
     Args:
         services: jobs, schedules, leaders, supervisors and latches. Objects that are already running are only closed.
-            You can also pass a coordinator, or an elector that has ``close``; put it first so that it is closed last.
+            You can also pass a coordinator, or an elector that has ``close``. These are closed after the work has
+            ended, in reverse order.
 
     Raises:
         UsageError: not called from the main thread, or an object is unsupported, requires ``tenure.aio.serve``, is
@@ -56,15 +83,20 @@ def serve(*services: Service) -> None:
             raise UsageError(f"{type(each.target).__name__} needs an event loop", "await tenure.aio.serve(…) instead")
     # SimpleQueue.put is safe to call from a signal handler, whereas Event.set takes a lock and could deadlock.
     signals: queue.SimpleQueue[None] = queue.SimpleQueue()
-    with contextlib.ExitStack() as stack, _on_stop_signal(lambda: signals.put(None)):
-        for each in managed:
-            each.start()
-            stack.callback(each.target.close)
-        for each in managed:
-            stack.callback(each.stop_new_runs)
-        while True:
-            with contextlib.suppress(queue.Empty):
-                return signals.get(timeout=_POLL_S)
+    group = ServiceGroup()
+    with contextlib.ExitStack() as resources:
+        try:
+            with _on_stop_signal(lambda: signals.put(None)):
+                for each in managed:
+                    each.start()
+                    each.add_to(group)
+                    if each.is_resource:
+                        resources.callback(each.target.close)
+                while True:
+                    with contextlib.suppress(queue.Empty):
+                        return signals.get(timeout=_POLL_S)
+        finally:
+            background().wait(group.close())
 
 
 async def serve_async(*services: Service | AsyncService) -> None:
@@ -72,23 +104,28 @@ async def serve_async(*services: Service | AsyncService) -> None:
     managed = [_Managed(each) for each in services]
     loop = asyncio.get_running_loop()
     stop: asyncio.Future[None] = loop.create_future()
-    async with contextlib.AsyncExitStack() as stack:
-        with _on_stop_signal(lambda: loop.call_soon_threadsafe(stop.cancel)):
-            for each in managed:
-                if inspect.isawaitable(starting := each.start()):
-                    await starting
-                if each.is_async:
-                    stack.push_async_callback(each.target.close)
-                else:
-                    stack.push_async_callback(asyncio.to_thread, each.target.close)
-            for each in managed:
-                stack.callback(each.stop_new_runs)
-            while not stop.done():
-                await asyncio.wait({stop}, timeout=_POLL_S)
+    group = ServiceGroup()
+    async with contextlib.AsyncExitStack() as resources:
+        try:
+            with _on_stop_signal(lambda: loop.call_soon_threadsafe(stop.cancel)):
+                for each in managed:
+                    if inspect.isawaitable(starting := each.start()):
+                        await starting
+                    each.add_to(group)
+                    if each.is_resource:
+                        resources.push_async_callback(each.close_async)
+                while not stop.done():
+                    await asyncio.wait({stop}, timeout=_POLL_S)
+        finally:
+            await group.close()
 
 
 class _Managed:
-    """Starts and stops one of the objects passed to ``serve``. Raises UsageError for an unsupported object."""
+    """One of the objects passed to ``serve``. Raises UsageError for an unsupported object.
+
+    Attributes:
+        is_resource: it is something that the work may use, such as a coordinator, and is therefore closed afterwards.
+    """
 
     def __init__(self, target: object) -> None:
         self.target: Any = target
@@ -107,15 +144,22 @@ class _Managed:
                 f"this {type(target).__name__} or its coordinator is closed", "call serve before you close it"
             )
         self.is_async = inspect.iscoroutinefunction(close)
+        self.is_resource = not hasattr(target, "_wait_closed")
 
     def start(self) -> object:
         if hasattr(self.target, "start") and not getattr(self.target, "started", False):
             return self.target.start()
         return None
 
-    def stop_new_runs(self) -> None:
-        if hasattr(self.target, "_stop_new_runs"):
-            self.target._stop_new_runs()
+    def add_to(self, group: ServiceGroup) -> None:
+        if hasattr(self.target, "_begin_closing"):
+            group.add(self.target._begin_closing, None if self.is_resource else self.target._wait_closed)
+
+    async def close_async(self) -> None:
+        if self.is_async:
+            await self.target.close()
+        else:
+            await asyncio.to_thread(self.target.close)
 
 
 @contextlib.contextmanager

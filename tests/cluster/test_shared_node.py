@@ -208,7 +208,7 @@ def test_closed_node_hands_over_to_a_sibling(site: Site) -> None:
 
 def test_closing_process_takes_over_while_it_still_has_work(site: Site) -> None:
     with site.joined() as node, site.joined() as busy:
-        busy._stop_new_runs()
+        busy._begin_closing()
         busy.status()
         node.close()
         busy.records.put("result", b"saved", timeout=BACK_WITHIN_S)

@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 import tenure
+from tenure._serve import ServiceGroup
 from tests.cli.support_cli import environ
 from tests.support import eventually
 from tests.support.nodes import NodeGroup
@@ -121,6 +122,63 @@ def test_second_term_ends_a_program_whose_work_hangs(group: NodeGroup) -> None:
         eventually(lambda: not handles_term(process), what="serve has begun to stop")
         process.terminate()
         assert process.wait(10) == -signal.SIGTERM
+
+
+@pytest.mark.parametrize(
+    "served",
+    [
+        "tenure.serve(coordinator, *services, leader('d'))",
+        "asyncio.run(tenure.aio.serve(*services, tenure.aio.leader(coordinator, 'd')(consume_async), coordinator))",
+    ],
+    ids=["blocking", "asyncio"],
+)
+def test_serve_stops_all_work_at_once_and_then_closes_the_coordinator(served: str) -> None:
+    program = """
+        import threading
+        all_lead = threading.Barrier(4, lambda: print("begun", flush=True))
+        all_stop = threading.Barrier(4, lambda: print("stopping, closed:", coordinator.closed), timeout=20)
+
+        def consume(stop):
+            all_lead.wait()
+            stop.wait()
+            all_stop.wait()
+
+        async def consume_async():
+            try:
+                await asyncio.to_thread(all_lead.wait)
+                await asyncio.Future()
+            finally:
+                await asyncio.to_thread(all_stop.wait)
+
+        coordinator = tenure.local()
+        leader = lambda name: tenure.leader(coordinator, name)(consume)
+        latch = tenure.LeaderLatch(
+            coordinator, "c", on_elected=lambda _: all_lead.wait(), on_lost=lambda _: all_stop.wait()
+        )
+        services = [leader("a"), leader("b"), latch]
+        """
+    with started(program, served, "print('stopped, closed:', coordinator.closed)") as process:
+        process.terminate()
+        assert process.communicate(timeout=60)[0] == "stopping, closed: False\nstopped, closed: True\n"
+        assert process.returncode == 0
+
+
+def test_the_waits_for_services_overlap() -> None:
+    """During an outage, the wait for each job ends with a timeout, and those must not add up."""
+
+    async def main() -> None:
+        first_is_awaited, second_is_awaited = asyncio.Event(), asyncio.Event()
+
+        async def meet(own: asyncio.Event, other: asyncio.Event) -> None:
+            own.set()
+            await other.wait()
+
+        services = ServiceGroup()
+        services.add(lambda: None, lambda: meet(first_is_awaited, second_is_awaited))
+        services.add(lambda: None, lambda: meet(second_is_awaited, first_is_awaited))
+        await asyncio.wait_for(services.close(), 30)
+
+    asyncio.run(main())
 
 
 def test_worker_that_a_served_job_forks_ends_on_term(group: NodeGroup) -> None:

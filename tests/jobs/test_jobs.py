@@ -205,7 +205,7 @@ def test_close_stops_a_loop_after_its_current_item_and_leaves_no_doubt(coordinat
         job.submit("night")
         assert inside.wait(20)
         assert states(coordinator) == {"night": "running", "night:1": "running"}
-        job._stop_new_runs()
+        job._begin_closing()
         proceed.set()
     left = only(coordinator)
     assert (left.state, left.after, left.attempts, service.effects) == ("ready", 1, 0, {1: 1, -1: 1})

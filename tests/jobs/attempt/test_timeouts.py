@@ -396,7 +396,7 @@ def test_worker_that_shuts_down_logs_the_run_that_it_waits_for(
     with tenure.job(tenure_local, "job")(hang.in_the_service) as job:
         job.submit("a")
         assert hang.began.wait(20)
-        job._stop_new_runs()
+        job._begin_closing()
         eventually(lambda: caplog.text.count("job.delays_shutdown name=job id=a") >= 2, 20)
         hang.over.set()
     assert [each.levelname for each in caplog.records if "delays_shutdown" in each.msg][:2] == ["INFO", "WARNING"]
@@ -409,7 +409,7 @@ def test_shutdown_during_outage_drops_unreported_result(
     with job:
         job.submit("a")
         assert hang.began.wait(20)
-        job._stop_new_runs()
+        job._begin_closing()
         tenure_fake.lose(stored(tenure_fake).owner.name)  # type: ignore[union-attr]  # it is running
         with tenure_fake.outage():
             hang.over.set()

@@ -362,7 +362,7 @@ class BaseCoordinator(BlockingApi):
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self.close()
 
-    def _stop_new_runs(self) -> None:
+    def _begin_closing(self) -> None:
         """Let an embedded node hand over its vote while ``serve`` is closing the other services."""
         self._backends.announce_close()
 
@@ -511,8 +511,8 @@ class AsyncBaseCoordinator(AsyncApi):
         if backend := self._backends.close():
             await backend.shutdown.close_async(limit_s)
 
-    def _stop_new_runs(self) -> None:
-        self._blocking._stop_new_runs()
+    def _begin_closing(self) -> None:
+        self._blocking._begin_closing()
 
     async def __aenter__(self: AsyncSelf) -> AsyncSelf:
         self._backends.check_open("async with")

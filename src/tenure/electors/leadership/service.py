@@ -121,7 +121,15 @@ class AsyncService(ServiceOwner[S]):
         This waits for the release, unless it is called from the work, a callback, or a task that they started.
         Cancelling the wait does not stop the closing.
         """
+        self._begin_closing()
+        await self._wait_closed()
+
+    def _begin_closing(self) -> None:
         self._closed = True
+        if self._service is not None:
+            self._service.stop()
+
+    async def _wait_closed(self) -> None:
         if self._service is not None:
             await self._service.close()
 
@@ -173,6 +181,14 @@ class BlockingService(ServiceOwner[S]):
             background().call(service.stop)
             if wait and not service.runs_caller() and not on_io_thread():
                 background().wait(service.ended())
+
+    def _begin_closing(self) -> None:
+        self.close(wait=False)
+
+    async def _wait_closed(self) -> None:
+        """Wait for the end, on any event loop."""
+        if self._service is not None:
+            await asyncio.wrap_future(background().run(self._service.close()))
 
     def _wait(self, work: Coroutine[Any, Any, T]) -> T:
         if this_process() is not self._started_in:
