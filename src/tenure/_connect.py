@@ -101,7 +101,7 @@ def connect(
         role: ``"client"``, or ``"admin"`` for administrative methods such as ``revoke``. Stores ignore this and rely on
             the database account's permissions.
         wait: if False, return immediately, so that your application can start while the backend is down. Until it is
-            reachable, methods raise ``Unavailable``, and latches and schedules wait.
+            reachable, methods raise ``Unavailable``, and leaders and schedules wait.
 
     Returns:
         A coordinator. With ``wait=True``, the store or at least one node has responded, although a Raft group may not

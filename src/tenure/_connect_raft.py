@@ -100,7 +100,7 @@ def join(
         metrics_names: the lease names whose holders are included in the metrics.
         ready_timeout: seconds to wait until the replica has taken its place in the group, from 0 to 1 day. The
             default is 0 with ``discover``, and otherwise 30. With 0, your program can start before the other members.
-            Until they are running, operations raise ``Unavailable``, and latches and schedules wait.
+            Until they are running, operations raise ``Unavailable``, and leaders and schedules wait.
         drain_timeout: seconds, from 0 to 1 day. ``close`` keeps the node running for up to this long, to hand its vote
             to a spare, or while the other nodes need it to finish their work. At least 8 with ``discover``.
 

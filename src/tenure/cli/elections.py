@@ -21,13 +21,13 @@ NODES_IN_TABLE: Final = 3
 ERROR_COLUMNS: Final = 80
 
 DESCRIPTION = """
-List the latches, supervisors and recently used elector names, with their leaders, standbys and last
-errors. With NAME, show the details of each election whose name starts with it, including why a
-strategy chose the leader.
+List the leaders, latches, supervisors and recently used elector names, with who leads, the standbys
+and the last error. With NAME, show the details of each election whose name starts with it, including
+why a strategy chose the leader.
 
 states:
   led          somebody leads
-  leaderless   a latch has participants, but none of them leads
+  leaderless   there are participants, but none of them leads
   idle         an elector is between its runs, or a supervisor has no keys
   pending      a migration has not been applied yet
   applied      a migration is done
@@ -36,7 +36,8 @@ states:
 
 The state is followed by "hung" while some of the work makes no progress.
 
-A crashed process is listed for up to 30 seconds. A stopped or dead election stays until you forget it.
+A crashed leader is listed until its lease expires, and a crashed standby for up to 15 seconds. A
+stopped or dead election stays until you forget it.
 """
 EXAMPLE = """
 examples:
@@ -141,6 +142,7 @@ def _details(election: ElectionStatus) -> str:
             ("leader", f"{each.node_id} ({place}token {each.token}, since {moment(each.acquired_at)})")
             for place, each in zip(places, election.leaders, strict=True)
         ),
+        *(("last leader", message) for message in election.lost_leases),
         ("standbys", ", ".join(election.standbys) or "none"),
         ("strategy", election.strategy),
         ("reason", election.choice),

@@ -38,7 +38,7 @@ COMMANDS: dict[str, str] = {
     "once": "run a command only once across all machines, such as a migration",
     "status": "show the members, leader and quorum of a Raft group",
     "elections": "list elections with their leaders, standbys and last errors",
-    "step-down": "ask a latch's leader to hand over to a standby",
+    "step-down": "ask a leader to hand over to a standby",
     "leases": "list leases and their holders",
     "jobs": "show jobs and their problems; pause, retry, cancel or resolve runs",
     "incident": "say what happened after a failover, restore or upgrade of the store",

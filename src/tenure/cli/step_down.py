@@ -1,4 +1,4 @@
-"""``tenure step-down``: ask a latch's leader to hand over to a standby."""
+"""``tenure step-down``: ask a leader to hand over to a standby."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ WAIT_S: Final = 60.0
 POLL_S: Final = 0.2
 
 DESCRIPTION = """
-Ask the leader of the latch NAME to step down, and print the new leader. The leader notices within
+Ask the leader of the election NAME to step down, and print the new leader. The leader notices within
 about two seconds. It stops its work, releases the lease, and becomes a standby. Unlike with 'revoke',
 the lease is renewed until the work has stopped. The other workers of its replica leave the lease to
 another replica, if there is one.
@@ -42,7 +42,7 @@ examples:
 
 def declare(parser: Parser) -> None:
     parser.usage = f"{parser.prog} NAME --connect URL|HOST:PORT [OPTIONS]"
-    parser.add_argument("name", metavar="NAME", help="the name of the latch")
+    parser.add_argument("name", metavar="NAME", help="the name of the election")
     parser.add_options(
         (
             *CLIENT,

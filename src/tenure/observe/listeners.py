@@ -86,7 +86,7 @@ class ElectionListener:
         """
 
     def on_action_failed(self, event: ElectionEvent) -> None:
-        """Called when the action, or a latch's work function or callback, raises ``error``.
+        """Called when the action, a leader's function or a latch's callback raises ``error``.
 
         ``reason`` is the name of the exception type. ``on_released`` or ``on_lost`` is still called when the lease
         ends.

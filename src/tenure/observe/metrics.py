@@ -25,7 +25,7 @@ COUNTERS: Final[dict[str, tuple[tuple[str, ...], str]]] = {
         "Finished runs that held a lease, by result: completed, failed, lost, cancelled, not_started.",
     ),
     "lost": (("name", "reason"), "Leases that were lost, by LossReason."),
-    "action_errors": (("name",), "Exceptions raised by elector actions and by latch work functions and callbacks."),
+    "action_errors": (("name",), "Exceptions raised by elector actions, leader functions and latch callbacks."),
     "nearly_over": (("name",), "Warnings that an action without auto_extend had used 80% of its lease time."),
     "unled": (("name",), "Runs executed without a lease because failure_mode is run_anyway."),
     "listener_errors": (("name",), "Exceptions raised by listeners."),
@@ -49,7 +49,7 @@ HISTOGRAMS: Final[dict[str, tuple[tuple[str, ...], str]]] = {
 # Job and step names may be generated from data, so limit the number of distinct label values.
 JOB_NAMES_MAX: Final = 200
 STEP_NAMES_MAX: Final = 25
-# The buckets go up to a day, because a latch can hold its lease for a very long time.
+# The buckets go up to a day, because a leader can hold its lease for a very long time.
 BUCKETS: Final = (
     0.001,
     0.005,

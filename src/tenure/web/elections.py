@@ -11,9 +11,9 @@ from typing import Any, Final, NamedTuple
 from tenure.core.plain import plain
 from tenure.core.problems import Problem
 from tenure.core.values import LeaseInfo
+from tenure.electors.reports.records import process_list_lease
 from tenure.electors.reports.status import ElectionStatus
 from tenure.jobs.storage import is_job_lease
-from tenure.recipes.supervision.process_list import process_list_lease
 from tenure.web.responses import problem_row
 
 PAGE_ROWS: Final = 50
@@ -56,6 +56,7 @@ def _row(election: ElectionView, nodes_max: int) -> dict[str, Any]:
         leaders=status.leaders[:nodes_max],
         standbys=status.standbys[:nodes_max],
         keys=status.keys[:nodes_max],
+        lost_leases=status.lost_leases[:NODES_PER_ROW],
         notices=status.notices[:NODES_PER_ROW],
     )
     # In a supervisor, one node leads many keys.

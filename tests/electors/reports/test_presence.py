@@ -62,6 +62,51 @@ def test_a_latch_is_listed_with_its_leader_its_standbys_and_the_reason(fleet: Fl
 
 
 @pytest.mark.quick
+@pytest.mark.parametrize("others", ["", "bc"])
+def test_a_killed_leader_is_never_a_standby_and_its_lease_is_said_to_have_expired(fleet: Fleet, others: str) -> None:
+    fleet.latch("a")
+    killed = fleet.leader()
+    for node_id in others:
+        fleet.latch(node_id)
+    fleet.kill(killed)
+    for _ in range(15):
+        fleet.advance(1)
+        assert "a" not in elections(fleet.observer)["consumer"].standbys
+    expired = ("The lease of a expired, because that process stopped responding.",)
+    assert elections(fleet.observer)["consumer"].lost_leases == expired
+    assert sorted(fleet.participants("consumer")) == list(others)
+
+    # A new process moves the dead one's report into the past.
+    fleet.advance(reports.SILENT_S)
+    fleet.latch("d")
+    assert elections(fleet.observer)["consumer"].lost_leases == expired
+    fleet.stop(fleet.leader())
+    fleet.until(lambda: not elections(fleet.observer)["consumer"].lost_leases)
+
+
+@pytest.mark.quick
+def test_a_killed_standby_is_not_listed_once_its_report_is_overdue(fleet: Fleet) -> None:
+    fleet.latch("a")
+    fleet.leader()
+    fleet.kill(fleet.latch("b"))
+    fleet.advance(15)
+    found = elections(fleet.observer)["consumer"]
+    assert (found.standbys, found.lost_leases) == ((), ())
+    with pytest.raises(ElectionRefused, match="no standby"):
+        without_loop(request_step_down(fleet.observer, "consumer"))
+
+
+@pytest.mark.quick
+def test_a_killed_supervisor_is_a_standby_no_longer_than_its_lease_time(fleet: Fleet) -> None:
+    process = fleet.process("a")
+    with tenure.Supervisor(process, list, print, name="tenants", lease_time=5):
+        fleet.until(lambda: fleet.participants("tenants") == ["a"], step_s=0.01)
+        fleet.crash(process)
+        fleet.advance(5)
+        assert fleet.participants("tenants") == []
+
+
+@pytest.mark.quick
 def test_run_if_leader_makes_two_requests_and_its_names_are_published_at_a_limited_rate(fleet: Fleet) -> None:
     process = fleet.process("web")
     elector, counts = tenure.LeaderElector(process), count_calls(process)
@@ -302,7 +347,7 @@ def test_a_step_down_that_cannot_work_is_refused(fleet: Fleet) -> None:
 
     with pytest.raises(ElectionRefused, match="nobody leads"):
         request("consumer")
-    with fleet.observer.acquire("plain"), pytest.raises(ElectionRefused, match="not with a running latch"):  # type: ignore[union-attr]
+    with fleet.observer.acquire("plain"), pytest.raises(ElectionRefused, match="not as a running leader or latch"):  # type: ignore[union-attr]
         request("plain")
     for node_id in "ab":
         assert fleet.latch(node_id, max_leaders=2).wait(WITHIN_S)

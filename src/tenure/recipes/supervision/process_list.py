@@ -14,16 +14,11 @@ from tenure.core.limits import MAX_LEADERS_MAX
 from tenure.core.values import LeasePeriod
 from tenure.electors.candidates.replicas import replica_of
 from tenure.electors.options import ElectionOptions
-from tenure.electors.reports.records import backend_time
+from tenure.electors.reports.records import backend_time, process_list_lease
 from tenure.recipes.supervision.placement import Member, checksum
 
 # Each process reads all members in each refresh, so a member names at most this many failing keys.
 FAILING_KEYS_MAX: Final = 64
-
-
-def process_list_lease(name: str) -> str:
-    """Return the name of the lease through which the processes of a supervisor count each other."""
-    return f"{name}:processes"
 
 
 class ProcessList:
