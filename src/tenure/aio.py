@@ -19,9 +19,9 @@ from tenure._serve import serve_async as serve
 from tenure.core.api.lease import AsyncLease as Lease
 from tenure.electors.context import assert_leader_async as assert_leader
 from tenure.electors.context import extend_lease_async as extend_lease
+from tenure.electors.leadership.calls import heartbeat
 from tenure.electors.leadership.latch import AsyncLeaderLatch as LeaderLatch
 from tenure.electors.leadership.leader import leader_async as leader
-from tenure.electors.leadership.watchdog import heartbeat
 from tenure.electors.runs.tasks import AsyncLeaderElector as LeaderElector
 from tenure.electors.runs.tasks import AsyncLeaderGroupElector as LeaderGroupElector
 from tenure.jobs.decorators import job_async as job

@@ -89,13 +89,11 @@ def test_electors_accept_blocking_and_async_coordinators(
 
 def test_latches_and_schedules_accept_blocking_and_async_coordinators(tenure_local: tenure.Coordinator) -> None:
     with tenure.LeaderLatch(tenure_local.aio, "latch") as latch:
-        latch.start()
         assert latch.wait(20)
 
     async def main() -> None:
         ran = asyncio.Event()
         async with tenure.aio.LeaderLatch(tenure_local, "latch") as latch:
-            await latch.start()
             assert await latch.wait(20)
 
         @tenure.scheduled(tenure_local, "often", every=0.1)

@@ -28,7 +28,6 @@ def test_child_forked_in_worker_thread_keeps_its_exit_status() -> None:
         with tenure.recipes.Supervisor(coordinator, lambda: ["supervisor"], job):
             eventually(lambda: "supervisor" in statuses, 30)
         with tenure.LeaderLatch(coordinator, "b", on_elected=lambda lease: job("callback")) as latch:
-            latch.start()
             eventually(lambda: "callback" in statuses, 30)
         leader = tenure.leader(coordinator, "b")(lambda stop: job("leader"))
         leader.start()

@@ -12,10 +12,9 @@ import pytest
 import tenure
 from tenure.cluster.client import rows
 from tenure.core.facts import BackendFacts, GroupFacts, NodeFacts
-from tenure.core.problems import Problem
+from tenure.core.problems import NO_WORKER_S, Problem
 from tenure.health import check
 from tenure.health.backend import GROWING_S, SPREADING_S, backend_notices, backend_problems
-from tenure.jobs.admin.health import NO_WORKER_S
 from tenure.runtime.steps import without_loop
 from tenure.testing import FakeCoordinator
 from tenure.types import Promises

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 import tenure
+from tenure.core.problems import NO_WORKER_S
 from tenure.jobs import AsyncRun, Run
-from tenure.jobs.admin.health import NO_WORKER_S
 from tenure.testing import Crash, FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import DAY, QUICK, before_write, only, states, stepping
 

@@ -157,7 +157,6 @@ def test_latch_reports_each_leadership_period() -> None:
     notes, metrics = RecordingListener(), MemoryMetrics()
     with tenure.local() as coordinator:
         with tenure.LeaderLatch(coordinator, "job", listeners=[notes, metrics]) as latch:
-            latch.start()
             assert latch.wait(20)
 
         async def main() -> None:

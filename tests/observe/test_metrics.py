@@ -107,8 +107,7 @@ def test_on_elected_that_raises_is_a_failed_run(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr("tenure.electors.leadership.loop.PAUSE_S", 600.0)
     metrics = MemoryMetrics()
     with tenure.local() as coordinator:
-        with tenure.LeaderLatch(coordinator, "poll", on_elected=lambda lease: 1 / 0, listeners=[metrics]) as latch:
-            latch.start()
+        with tenure.LeaderLatch(coordinator, "poll", on_elected=lambda lease: 1 / 0, listeners=[metrics]):
             eventually(lambda: metrics.counted("runs"), 20.0)
         assert [period.reason for period in coordinator.lease_history("poll")] == ["failed"]
     assert flush(20)

@@ -105,7 +105,6 @@ def test_revoke_reports_when_lock_will_be_free(url: str, admin: tenure.Coordinat
 
 def test_step_down_applies_only_to_the_leader_that_the_admin_saw(url: str, admin: tenure.Coordinator) -> None:
     with tenure.LeaderLatch(admin, "web/replaced") as latch:
-        latch.start()
         assert latch.wait(30)
         assert latch.lease is not None
         order = {"name": "web/replaced", "token": latch.lease.token - 1, "aside": 0}

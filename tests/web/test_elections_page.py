@@ -62,7 +62,6 @@ def fail_as_leader(coordinator: tenure.Coordinator, name: str, error: Exception,
         lost.set()
 
     with tenure.LeaderLatch(coordinator, name, on_elected=work, on_lost=close, **kwargs) as failing:
-        failing.start()
         assert lost.wait(WITHIN_S)
 
 

@@ -205,7 +205,6 @@ def test_flask_session_guards_the_dashboard(url: str, monkeypatch: pytest.Monkey
         assert post_large_body() == (413, 1)
         assert client.post("/ops/api/job?hook", json=PAUSE, headers=ACTION_HEADERS).status_code == 200
         with tenure.LeaderLatch(jobs.coordinator, "import") as latch:
-            latch.start()
             assert latch.wait(30)
         eventually(lambda: client.get("/ops/api/elections").json["states"] == {"stopped": 1}, 30)
         assert client.get("/ops/api/problems").json["totals"] == {"elections": 1, "jobs": 1}

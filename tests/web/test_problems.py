@@ -19,8 +19,9 @@ import tenure
 from tenure.cli import main
 from tenure.cli.job_admin import jobs as command
 from tenure.cluster.client import rows
+from tenure.core.problems import NO_WORKER_S
 from tenure.jobs.admin import status as job_status
-from tenure.jobs.admin.health import NO_WORKER_S, PROBLEM_KINDS
+from tenure.jobs.admin.health import PROBLEM_KINDS
 from tenure.jobs.model.records import LATE_AFTER_S, Duplicate, Intent, Registration
 from tenure.jobs.storage import JobStorage, capacity
 from tenure.runtime.steps import without_loop

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Literal
+from typing import Final, Literal
 
 Area = Literal["backend", "election", "job"]
+
+# A job, leader or supervisor may be without a process for this long, for example during a deployment.
+NO_WORKER_S: Final = 120.0
 
 
 @dataclass(frozen=True, slots=True)

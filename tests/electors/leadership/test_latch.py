@@ -51,7 +51,6 @@ def test_latch_leads_again_after_its_callbacks_have_raised(
 
     with tenure.local() as coordinator:
         with LeaderLatch(coordinator, "job", on_elected=raising, on_lost=raising) as latch:
-            latch.start()
             eventually(lambda: len(tokens) == 3, WITHIN_S)
             assert latch.is_leader
         assert is_free(coordinator)
@@ -68,7 +67,6 @@ def test_cancelled_error_in_on_elected_ends_the_term(caplog: pytest.LogCaptureFi
 
     async def main(coordinator: Any) -> None:
         async with AsyncLeaderLatch(coordinator, "job", on_elected=cancelled, on_lost=cancelled) as latch:
-            await latch.start()
             await asyncio.to_thread(eventually, lambda: "leader.work_failed" in caplog.text, WITHIN_S)
             assert not latch.closed
 
@@ -293,7 +291,6 @@ def test_wait_cancelled_during_election_raises_cancelled_error() -> None:
 def test_wait_with_zero_timeout_returns_leadership() -> None:
     async def main(coordinator: Any) -> None:
         async with AsyncLeaderLatch(coordinator, "job") as latch:
-            await latch.start()
             assert await latch.wait(WITHIN_S)
             assert await latch.wait(0)
             await latch.close()
@@ -370,7 +367,6 @@ def test_latch_survives_temporary_node_id_error(monkeypatch: pytest.MonkeyPatch)
 def test_latch_closes_when_collected_on_thread_that_cannot_block(where: Any) -> None:
     def steps(coordinator: Any) -> Generator[None, None, None]:
         with LeaderLatch(coordinator, "job") as latch:
-            latch.start()
             assert latch.wait(WITHIN_S)
             yield
 
@@ -437,7 +433,6 @@ def test_constructor_rejects_invalid_callback(field: str) -> None:
 @pytest.mark.shows("O15")
 def test_another_option_does_not_change_the_lease_time(tenure_fake: FakeCoordinator) -> None:
     with LeaderLatch(tenure_fake, "job", worker_version="1.2") as latch:
-        latch.start()
         assert latch.wait(WITHIN_S)
         assert latch.lease is not None
         assert latch.lease.lease_time == 10

@@ -101,7 +101,7 @@ def test_lease_is_released_if_work_thread_cannot_start(
 def test_close_warns_while_it_waits_for_the_work(
     tenure_local: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("tenure.electors.leadership.loop.SLOW_STOP_S", 0.0)
+    monkeypatch.setattr("tenure.electors.leadership.watchdog.SLOW_STOP_S", 0.0)
     begun, may_return = threading.Event(), threading.Event()
 
     @tenure.leader(tenure_local, "poller")
@@ -112,6 +112,6 @@ def test_close_warns_while_it_waits_for_the_work(
     work.start()
     assert begun.wait(30)
     work.close(wait=False)
-    eventually(lambda: "latch.stop_delayed name=poller" in caplog.text, 30)
+    eventually(lambda: "leader.stop_delayed name=poller" in caplog.text, 30)
     may_return.set()
     work.close()

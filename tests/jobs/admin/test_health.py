@@ -14,9 +14,9 @@ import pytest
 import tenure
 from tenure.core.backend import Write
 from tenure.core.index import Position
+from tenure.core.problems import NO_WORKER_S
 from tenure.jobs import Run
 from tenure.jobs.admin import health
-from tenure.jobs.admin.health import NO_WORKER_S
 from tenure.jobs.admin.status import read_status
 from tenure.jobs.model.logs import FAILURE_ERROR_EVERY_S
 from tenure.jobs.model.records import LATE_AFTER_S, Duplicate, Intent

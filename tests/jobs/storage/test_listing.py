@@ -9,9 +9,9 @@ import pytest
 
 import tenure
 from tenure.core.index import TAKE_MAX, Indexed
+from tenure.core.problems import NO_WORKER_S
 from tenure.jobs import ItemCounts, NonRetryableError, Run, sweep
 from tenure.jobs.admin import status
-from tenure.jobs.admin.health import NO_WORKER_S
 from tenure.jobs.admin.status import read_failures
 from tenure.jobs.model import states as machine
 from tenure.jobs.model.records import Owner

@@ -5,10 +5,10 @@ from __future__ import annotations
 from functools import partial
 
 from tenure.electors.leadership import backoff
+from tenure.electors.leadership.calls import CallRules, WatchedCall
 from tenure.electors.leadership.failures import FailureRecord
-from tenure.electors.leadership.watchdog import HangLimits
 from tenure.electors.reports.reporter import ElectionReporter
-from tenure.recipes.supervision import served_key, service
+from tenure.recipes.supervision import service
 from tenure.recipes.supervision.failures import CallFailures
 from tenure.recipes.supervision.placement import Survey
 from tests.simulation.elections.run import play
@@ -35,12 +35,12 @@ MUTANTS = {
         patched(service, "backoff_after", lambda *args: backoff.Backoff()), "supervisor", STRANDED, seed=6
     ),
     "a planned move cancels the call": _mutant(
-        patched(served_key.ServedKey, "leave", lambda key, **options: key.leadership.stop()),
+        patched(WatchedCall, "let_finish", lambda call, cancel, **options: cancel()),
         "supervisor",
         SAFETY + "two holders",
     ),
     "hung work keeps its lease": _mutant(
-        patched(HangLimits, "is_timeout", lambda *args: False), "group", STRANDED, seed=6
+        patched(CallRules, "is_timeout", lambda *args: False), "group", STRANDED, seed=6
     ),
     "hung work is not reported": _mutant(
         patched(ElectionReporter, "hangs", lambda *args: None), "ranked", LIVENESS + "health is green", seed=4

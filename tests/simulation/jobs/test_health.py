@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 import tenure
+from tenure.core.problems import NO_WORKER_S
 from tenure.jobs.admin.api import job_problems
-from tenure.jobs.admin.health import NO_WORKER_S
 from tests.simulation.jobs.processes import Process
 from tests.simulation.jobs.world import World
 from tests.system.healthy import HealthyWork, Stop, define

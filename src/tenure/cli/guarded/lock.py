@@ -212,7 +212,7 @@ class Bid:
 
         self._args = args
         self._requested = asyncio.Event()
-        self.campaign = Campaign(coordinator, args.name, preference)
+        self.campaign = Campaign(coordinator, args.name, "command", preference)
         self.observer = UNPUBLISHED
         if preference.preempt_after is not None:
             options = ElectionOptions(lease_time=args.lease_time, max_leaders=args.max_leaders)

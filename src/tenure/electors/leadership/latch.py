@@ -32,6 +32,7 @@ class _Latch(ElectorBase, ServiceOwner[Leadership], Generic[L]):
     """What both latches share. ``L`` is the kind of lease that the callbacks receive."""
 
     _noun = "latch"
+    _is_entered = False
 
     def __init__(
         self,
@@ -71,6 +72,7 @@ class _Latch(ElectorBase, ServiceOwner[Leadership], Generic[L]):
         super().__init__(coordinator, options, listeners=listeners)
         self._name = name
         self._role = Role(
+            "latch",
             self.options,
             Preference(strategy, rank, weight, metadata, preempt_after),
             self._listeners,
@@ -107,8 +109,8 @@ class LeaderLatch(_Latch[Lease], BlockingState, BlockingService[Leadership]):
     """Holds leadership for as long as possible, and competes for it again after losing it.
 
     A latch serves one lease name, and always renews its lease automatically. Callbacks run one at a time on a
-    background thread, and can get the latch's lease from ``current_lease``. Call ``close`` or use the latch as a
-    context manager, or pass it to ``tenure.serve``. It is also closed at interpreter exit.
+    background thread, and can get the latch's lease from ``current_lease``. Use the latch as a context manager,
+    call ``start`` and ``close``, or pass it to ``tenure.serve``. It is also closed at interpreter exit.
 
     Args:
         coordinator: a blocking or asyncio coordinator, for example from ``tenure.connect``.
@@ -124,9 +126,9 @@ class LeaderLatch(_Latch[Lease], BlockingState, BlockingService[Leadership]):
             ``is_leader`` becomes false, and the lease is released once both callbacks have returned. In a
             group, only the worst leader steps down. It does not give way to a replica that stands aside after a
             failure. By default, a leader never gives way.
-        on_elected: called with the lease when the latch becomes leader. It may keep running while ``is_leader`` is
-            true, and ``close`` waits for it. If it raises, the latch calls ``on_lost`` and hands over, like a
-            ``tenure.leader`` whose function has raised.
+        on_elected: called with the lease when the latch becomes leader. It should return soon, because ``on_lost`` and
+            ``close`` wait for it, so use ``tenure.leader`` for a loop. If it raises, the latch calls ``on_lost`` and
+            hands over.
         on_lost: called with the same lease when leadership ends. After ``close``, a step-down or a revocation, the
             lease is not released until this callback returns.
         listeners: as for ``LeaderElector``. Each period of leadership is reported as one run.
@@ -137,7 +139,6 @@ class LeaderLatch(_Latch[Lease], BlockingState, BlockingService[Leadership]):
 
     >>> import tenure
     >>> with tenure.local() as coordinator, tenure.LeaderLatch(coordinator, "scheduler") as latch:
-    ...     latch.start()
     ...     latch.wait(5)
     True
     """
@@ -152,13 +153,14 @@ class LeaderLatch(_Latch[Lease], BlockingState, BlockingService[Leadership]):
         return lambda lease: on_thread(partial(callback, lease._for_threads()), lease)
 
     def start(self) -> None:
-        """Start competing in the background, and return immediately.
+        """Start competing in the background, and return immediately. A ``with`` block has already done that.
 
         Raises:
             UsageError: the node id is invalid, or the latch has already been started or closed.
             Exception: any exception from your ``node_id`` function. You can call ``start`` again afterwards.
         """
-        self._start(self._leadership())
+        if not self._is_entered or self.closed:
+            self._start(self._leadership())
 
     @property
     def lease(self) -> Lease | None:
@@ -182,6 +184,8 @@ class LeaderLatch(_Latch[Lease], BlockingState, BlockingService[Leadership]):
         return self._wait(self._service.wait(timeout))
 
     def __enter__(self) -> LeaderLatch:
+        self.start()
+        self._is_entered = True
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
@@ -198,7 +202,6 @@ class AsyncLeaderLatch(_Latch[AsyncLease], AsyncState, AsyncService[Leadership])
     >>> import asyncio, tenure
     >>> async def main() -> bool:
     ...     async with tenure.aio.local() as coordinator, tenure.aio.LeaderLatch(coordinator, "scheduler") as latch:
-    ...         await latch.start()
     ...         return await latch.wait(5)
     >>> asyncio.run(main())
     True
@@ -206,7 +209,8 @@ class AsyncLeaderLatch(_Latch[AsyncLease], AsyncState, AsyncService[Leadership])
 
     async def start(self) -> None:
         """Start competing in a background task. Raises the same errors as ``LeaderLatch.start``."""
-        self._own(self._leadership()).start()
+        if not self._is_entered or self.closed:
+            self._own(self._leadership()).start()
 
     @property
     def lease(self) -> AsyncLease | None:
@@ -225,6 +229,8 @@ class AsyncLeaderLatch(_Latch[AsyncLease], AsyncState, AsyncService[Leadership])
             await self._service.ended()
 
     async def __aenter__(self) -> AsyncLeaderLatch:
+        await self.start()
+        self._is_entered = True
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:

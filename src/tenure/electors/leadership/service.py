@@ -14,7 +14,7 @@ from typing import Any, Final, Generic, TypeVar, cast
 
 from tenure.core.api.lease import AsyncLease
 from tenure.electors import context
-from tenure.electors.leadership.watchdog import current_call
+from tenure.electors.leadership.calls import current_call
 from tenure.electors.runs.background import background
 from tenure.runtime.errors import UsageError
 from tenure.runtime.forks import exit_forked_child, this_process
@@ -232,13 +232,17 @@ async def on_thread(
         nonlocal value, error
         _thread.callers = inner.get(_callers, ())
         watched = inner.get(current_call)
-        if watched is not None and watched.lease is lease:
+        if watched is not None and watched.lease is not lease:
+            watched = None
+        if watched is not None:
             watched.thread = threading.get_ident()
         try:
             with exit_forked_child():
                 value = inner.run(function)
         except BaseException as raised:
             error = raised
+        if watched is not None:
+            watched.note_return()
         del _thread.callers
 
     def cancel() -> None:

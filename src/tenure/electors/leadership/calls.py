@@ -1,0 +1,293 @@
+"""One call of the user's code under a lease: its limits, its signs of progress, and how it is told to stop.
+
+A *repeated* function is called again and again, and each call succeeds by returning. An *endless* one must not return
+until it is told to, so its success is inferred from its heartbeats. Both leaders and supervisors follow these rules.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import threading
+from collections.abc import Callable
+from contextvars import ContextVar
+from dataclasses import dataclass
+from types import FrameType
+from typing import Final
+
+from tenure.core import arguments
+from tenure.core.api.lease import AsyncLease
+from tenure.electors import context
+from tenure.electors.reports.records import STEADY_S
+from tenure.electors.runs.cancellation import call_loop
+from tenure.runtime.errors import LossReason, NotLeaderError
+from tenure.runtime.stacks import stack_of_task, stack_of_thread
+
+LATE_AFTER_S: Final = 600.0
+# How often the watchdog applies the limits.
+CHECK_EVERY_S: Final = 1.0
+# At a planned handover, a repeated call may run for this long if its service is closing or has no timeout.
+STOP_AFTER_S: Final = 10.0
+
+
+@dataclass(frozen=True, slots=True)
+class CallRules:
+    """The ``pause``, ``timeout`` and ``late_after`` of a leader or supervisor. A latch's callbacks have no limits."""
+
+    pause_s: float | None = None
+    timeout_s: float | None = None
+    late_after_s: float = math.inf
+
+    @classmethod
+    def of(
+        cls, pause: arguments.Seconds | None, timeout: arguments.Seconds | None, late_after: arguments.Seconds
+    ) -> CallRules:
+        """Check the user's arguments. Raises UsageError."""
+        pause_s = None if pause is None else arguments.limit_s(pause, "pause")
+        timeout_s = None if timeout is None else arguments.timeout_s(timeout, "timeout")
+        return cls(pause_s, timeout_s, arguments.timeout_s(late_after, "late_after"))
+
+    @property
+    def is_endless(self) -> bool:
+        return self.pause_s is None
+
+    def is_timeout(self, silent_s: float) -> bool:
+        return self.timeout_s is not None and silent_s > self.timeout_s
+
+
+class WatchedCall:
+    """One call of the user's function, which the current task awaits. It implements ``context.LockObserver``.
+
+    Args:
+        on_success: called at most once, on the task's event loop.
+        on_change: called, on any thread, when a call that still has its lease begins or ceases to hang.
+
+    Attributes:
+        thread: the identifier of the thread that runs a blocking function, or None.
+        timed_out: whether the watchdog has ended the lease.
+        hung_s: while the call is being reported, the limit that it has exceeded, and otherwise 0.
+        must_stop: whether its next heartbeat raises, so that the lease can be handed over.
+        unwanted_at: from when it should no longer be running, because its term is over.
+        returned_at: when the function returned or raised, or None while it runs.
+        slots: the leases of the ``Limit`` objects that it has entered.
+    """
+
+    allows_cancellation = True
+
+    def __init__(
+        self,
+        lease: AsyncLease,
+        rules: CallRules,
+        on_success: Callable[[], object] | None = None,
+        on_change: Callable[[], object] | None = None,
+    ) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        self.lease = lease
+        self.thread: int | None = None
+        self.timed_out = False
+        self.hung_s = 0.0
+        self.must_stop = False
+        self.unwanted_at = math.inf
+        self.returned_at: float | None = None
+        self.slots: list[context.AnyLease] = []
+        self.rules = rules
+        self._was_preempted = False
+        self._first_heartbeat_at = math.inf
+        self._on_success = on_success
+        self._on_change = on_change
+        self._task = task
+        self._clock = lease._state.owner.clock
+        self._is_judged = not rules.is_endless
+        self._expiry_timer: asyncio.TimerHandle | None = None
+        self._stop_timer: asyncio.TimerHandle | None = None
+        self.began_at = self.heartbeat_at = self._alive_until = self._clock()
+
+    # Progress and success.
+
+    def heartbeat(self) -> None:
+        if self.must_stop:
+            raise NotLeaderError(f"the lease {self.lease.name!r} is being handed over", "let this error end the call")
+        self.heartbeat_at = self._clock()
+        self._first_heartbeat_at = min(self._first_heartbeat_at, self.heartbeat_at)
+        self._is_judged = True
+
+    def show_life(self, for_s: float = 0.0) -> None:
+        """Note a sign of life that is valid for ``for_s``. Unlike a heartbeat, it does not put off the timeout."""
+        self._alive_until = self._clock() + for_s
+        self._is_judged = True
+
+    @property
+    def has_sent_heartbeat(self) -> bool:
+        return self._first_heartbeat_at < math.inf
+
+    @property
+    def has_progressed(self) -> bool:
+        """Whether its heartbeats have gone on for a while. The first may come just before a request that hangs."""
+        return self.heartbeat_at - self._first_heartbeat_at >= STEADY_S
+
+    def check_endless(self, now: float, *, expects_heartbeats: bool) -> None:
+        """Let an endless call succeed if it has worked for long enough. Thread-safe."""
+        if self._on_success is None or self.hung_s:
+            return
+        is_steady = self.has_progressed if expects_heartbeats else now - self.began_at >= STEADY_S
+        if is_steady:
+            call_loop(self._task.get_loop(), self.succeed)
+
+    def succeed(self) -> None:
+        on_success, self._on_success = self._on_success, None
+        if on_success is not None and not self.lease.lost.is_set():
+            on_success()
+
+    def attempt_s(self, now: float) -> float:
+        """Return how long the attempt has taken. In an endless call that works, each sign of life begins a new one."""
+        has_succeeded = self._on_success is None
+        if self.rules.is_endless and (has_succeeded or self._is_judged):
+            return self.silent_s(now)
+        return now - self.began_at
+
+    # Hanging.
+
+    def silent_s(self, now: float) -> float:
+        """Return the time since the last sign of life, or 0 for an endless call that has given none."""
+        if not self._is_judged:
+            return 0.0
+        return now - max(self.heartbeat_at, self._alive_until)
+
+    @property
+    def is_given_up(self) -> bool:
+        """Whether it hangs and its term is over, as by a timeout or a revocation. That counts as a failure."""
+        if not self.hung_s:
+            return False
+        lost = self.lease.lost
+        return self.timed_out or self._was_preempted or (lost.is_set() and lost.reason is not LossReason.CLOSING)
+
+    def set_hung(self, hung_s: float) -> None:
+        if hung_s != self.hung_s and not self.is_given_up:
+            self.hung_s = hung_s
+            if self._on_change is not None and not self.is_given_up:
+                self._on_change()
+
+    def time_out(self, timeout_s: float) -> None:
+        self.hung_s = timeout_s
+        self.timed_out = True
+
+    def note_preemption(self) -> None:
+        """A cancellation may end the hang, but is no sign that the next call would do better."""
+        self._was_preempted = self.hung_s > 0
+
+    def error(self) -> TimeoutError:
+        return TimeoutError(f"the call made no progress for {self.hung_s:g} s")
+
+    def stack(self) -> list[FrameType]:
+        return stack_of_task(self._task) if self.thread is None else stack_of_thread(self.thread)
+
+    def waiting(self, name: str, is_limit: bool) -> contextlib.nullcontext[Callable[[context.AnyLease], object]]:
+        return contextlib.nullcontext(self._add_slot if is_limit else lambda lock: None)
+
+    def _add_slot(self, slot: context.AnyLease) -> None:
+        if self.is_given_up:
+            # Its slot would be taken away at once, and so would those of all calls behind it.
+            raise NotLeaderError(f"the call lost {self.lease.name!r} while it waited for a Limit", "let it end")
+        self.slots = [each for each in (*self.slots, slot) if not each._state.reason]
+
+    # Stopping.
+
+    def cancel_at_expiry(self, cancel: Callable[[], object]) -> None:
+        """Watch the lease's deadline from the call's own event loop.
+
+        After a freeze, this timer is due in the same iteration as whatever the coroutine awaits, and the coroutine only
+        resumes in the next. The I/O thread's notice may come later than that.
+        """
+        if self.lease.lost.is_set():
+            cancel()
+        elif not self.lease._state.released_by_holder:
+            self._expiry_timer = self._task.get_loop().call_later(self.lease.remaining(), self.cancel_at_expiry, cancel)
+
+    def expect_end(self, in_s: float = 0.0) -> None:
+        """Note that the call is to stop, so that the watchdog reports it if it does not. Thread-safe."""
+        self.unwanted_at = min(self.unwanted_at, self._clock() + in_s)
+
+    def let_finish(self, cancel: Callable[[], object], *, is_closing: bool) -> None:
+        """End the call for a planned handover, without cancelling it if possible, which could leave a thread running.
+
+        A repeated call first gets some time to return. After that, its next heartbeat raises, and if it sends none,
+        ``cancel`` is called.
+        """
+        allowed_s = 0.0 if self.rules.is_endless else self.rules.timeout_s or STOP_AFTER_S
+        if is_closing:
+            allowed_s = min(allowed_s, STOP_AFTER_S)
+        left_s = max(0.0, self.began_at + allowed_s - self._clock())
+        self.expect_end(left_s)
+        if self._stop_timer is not None:
+            self._stop_timer.cancel()
+        self._stop_timer = self._task.get_loop().call_later(left_s, self._stop_at_heartbeat, cancel)
+
+    def _stop_at_heartbeat(self, cancel: Callable[[], object]) -> None:
+        self.must_stop = True
+        patience_s = STOP_AFTER_S
+        if self.rules.timeout_s is not None:
+            # The watchdog comes first, so that a hang counts as one.
+            patience_s = self.rules.timeout_s + 2 * CHECK_EVERY_S
+        self._stop_timer = self._task.get_loop().call_later(self.heartbeat_at + patience_s - self._clock(), cancel)
+
+    def note_return(self) -> None:
+        """Thread-safe. The pause counts from here, even if the event loop learns of it later."""
+        if self.returned_at is None:
+            self.returned_at = self._clock()
+
+    def close(self) -> None:
+        self.note_return()
+        self.set_hung(0.0)
+        for timer in (self._expiry_timer, self._stop_timer):
+            if timer is not None:
+                timer.cancel()
+        self._on_success = None
+
+
+current_call: Final[ContextVar[WatchedCall | None]] = ContextVar("tenure_watched_call", default=None)
+
+
+def heartbeat() -> None:
+    """Tell tenure that the calling function of a ``leader`` or a supervisor is making progress.
+
+    This restarts the function's ``timeout`` and ``late_after``. It makes no request and never blocks, so coroutines
+    call it without ``await``. Under any other lease, it only does what ``assert_leader`` does. Without a lease it does
+    nothing, as in a unit test, or in a thread to which you have not copied the function's context.
+
+    Raises:
+        NotLeaderError: the lease has been lost. In a repeated function or a supervisor, also if the work is being
+            handed over and the call has had its time.
+    """
+    call = current_call.get()
+    if call is not None:
+        context.assert_leader(call.lease.name)
+        call.heartbeat()
+    elif context.current_lease() is not None:
+        context.assert_leader()
+
+
+class StopEvent(threading.Event):
+    """The ``stop`` of an endless function. When the function's own thread looks at it, that is a sign of life.
+
+    It reads the lease's clock, because after a freeze that thread may wake up before the one that would set it.
+    """
+
+    def __init__(self, call: WatchedCall) -> None:
+        super().__init__()
+        self._call = call
+
+    def is_set(self) -> bool:
+        self._show_life(0.0)
+        return super().is_set() or self._call.lease.lost.is_set()
+
+    def wait(self, timeout: float | None = None) -> bool:
+        if not self.is_set():
+            self._show_life(math.inf)
+            super().wait(timeout)
+        return self.is_set()
+
+    def _show_life(self, for_s: float) -> None:
+        if self._call.thread == threading.get_ident():
+            self._call.show_life(for_s)
