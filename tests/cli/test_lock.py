@@ -83,6 +83,14 @@ def test_command_is_stopped_before_a_better_process_takes_over(locks: Locks, tmp
     assert (worse.returncode, log.read_text().split()) == (75, ["worse", "stopped", "better"])
 
 
+def test_a_long_wait_is_logged_by_default(locks: Locks, coordinator: api.Coordinator) -> None:
+    with api.Lock(coordinator, "busy"):
+        waiting = locks.start("busy", "--wait", "60", "--", "true")
+        assert waiting.stderr is not None
+        assert "lock.waiting name=busy" in waiting.stderr.readline()
+    assert waiting.wait(60) == 0
+
+
 def test_preemptible_command_steps_down_on_request(locks: Locks, coordinator: api.Coordinator, tmp_path: Path) -> None:
     options = ("maintained", "--wait", "120", "--strategy", "ranked", "--preempt-after", "600", "--", "sleep", "600")
     first = locks.start(*options)

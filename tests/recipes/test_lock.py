@@ -15,8 +15,10 @@ from typing import Any
 import pytest
 
 import tenure
+from tenure.core.long_waits import LONG_WAIT_S
 from tenure.electors.reports.status import read_elections
 from tenure.observe import ElectionEvent, ElectionListener
+from tenure.runtime import logs
 from tenure.runtime.steps import settled, without_loop
 from tenure.testing import FakeCoordinator, eventually
 
@@ -56,6 +58,31 @@ def test_acquire_returns_false_only_if_its_arguments_limit_the_wait(tenure_fake:
 
     with tenure.Lock(tenure_fake, "order"):
         asyncio.run(main())
+
+
+@pytest.mark.parametrize("kind", [tenure.Lock, tenure.aio.Lock])
+def test_only_a_long_wait_is_logged_and_only_once(
+    tenure_fake: FakeCoordinator, kind: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO", "tenure")
+    lock = kind(tenure_fake, "order", wait_time=None)
+
+    async def use() -> None:
+        await settled(lock.acquire())
+        await settled(lock.release())
+
+    def logged_after(seconds: float) -> list[str]:
+        tenure_fake.clock.advance(seconds)
+        logs.flush(30)
+        return [each for each in caplog.messages if each.startswith("lock.waiting")]
+
+    with ThreadPoolExecutor(1) as pool, tenure.Lock(tenure_fake, "order"):
+        tenure_fake.clock.advance(2)
+        used = pool.submit(asyncio.run, use())
+        eventually(lambda: tenure_fake.state("order").waiters, 30)
+        assert logged_after(LONG_WAIT_S - 1) == []
+        assert logged_after(60) == ["lock.waiting name=order waited_s=5"]
+    used.result()
 
 
 @pytest.mark.shows("M17")

@@ -10,6 +10,7 @@ import argparse
 import asyncio
 import errno
 import json
+import logging
 import os
 import shutil
 import signal
@@ -149,8 +150,10 @@ def declare(parser: Parser) -> None:
 
 
 def execute(args: argparse.Namespace) -> int:
-    from tenure.core import arguments
+    from tenure.core import arguments, long_waits
 
+    # The default level hides routine events, but a command that has not started must say why.
+    logging.getLogger(long_waits.__name__).setLevel(logging.INFO)
     arguments.name(args.name)
     if args.worker_version is not None:
         arguments.worker_version(args.worker_version)
@@ -211,6 +214,7 @@ class Bid:
         from tenure.electors.reports.reporter import UNPUBLISHED
 
         self._args = args
+        self._long_waits = coordinator._backend.long_waits
         self._requested = asyncio.Event()
         self.campaign = Campaign(coordinator, args.name, "command", preference)
         self.observer = UNPUBLISHED
@@ -235,7 +239,12 @@ class Bid:
             "metadata": None if args.worker_version is None else {WORKER_VERSION: args.worker_version},
             "node_id": None,
         }
-        return await self.campaign.acquire(request)
+        try:
+            if args.wait:
+                self._long_waits.begin(self, args.name)
+            return await self.campaign.acquire(request)
+        finally:
+            self._long_waits.end(self)
 
     async def requested(self) -> bool:
         """Wait until an operator asks this process to step down."""
