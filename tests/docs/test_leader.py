@@ -5,6 +5,8 @@ from __future__ import annotations
 import signal
 from pathlib import Path
 
+import pytest
+
 from tenure.cluster.replica.replica import REPORT_WAITING_S
 from tests.docs.markdown import examples
 from tests.docs.support_terminals import Reader, as_replica, create_certificate, the_one_of, wait_for_more
@@ -23,13 +25,14 @@ def consume_batch():
 
 
 def test_every_example_is_run_here() -> None:
-    assert set(EXAMPLES) == {"consumer", "ranked"}
+    assert set(EXAMPLES) == {"consumer", "endless", "ranked"}
 
 
-def test_consumer_finishes_its_batch_on_sigterm_and_hands_over(tmp_path: Path) -> None:
+@pytest.mark.parametrize("example", ["consumer", "endless"])
+def test_consumer_finishes_its_batch_on_sigterm_and_hands_over(tmp_path: Path, example: str) -> None:
     with Reader(tmp_path, TENURE_CONNECT="sqlite:///tenure.db") as reader:
         reader.save("shop.py", SHOP)
-        reader.save("app.py", EXAMPLES["consumer"])
+        reader.save("app.py", EXAMPLES[example])
         replicas = [reader.start("exec python app.py") for _ in range(2)]
         first = the_one_of(replicas, "batch begins")
         first.end(signal.SIGTERM)
