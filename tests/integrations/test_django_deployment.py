@@ -14,6 +14,7 @@ from tests.stores.support_postgresql import DurablePostgres
 from tests.stores.support_servers import Redis
 from tests.support import eventually
 from tests.support.nodes import free_ports
+from tests.support.postgres import running_postgres
 
 __all__ = ["project"]
 
@@ -136,3 +137,67 @@ def test_loop_reuses_connection_until_expired_or_broken_and_closes_it(project: P
         printed = servers.run("python loop.py")
     expected = ["default 1 []", "persistent 1 []", "expiring 3 []", "broken 2 []", "['broken:2']"]
     assert printed.splitlines()[:5] == expected, printed
+
+
+POLLER = """
+import django; django.setup()
+import queue, sys
+from asgiref.sync import sync_to_async
+from django.db import connection
+from tenure.integrations.django import _reuse, leader
+from tenure.testing import eventually
+
+def ask(sql, *values):
+    with connection.cursor() as cursor:
+        cursor.execute(sql, values)
+        return cursor.fetchone()[0]
+
+seen, orders = queue.Queue(), queue.Queue()
+
+def poll():
+    try:
+        seen.put(ask("SELECT pg_backend_pid()"))
+    except Exception as error:
+        seen.put(error)
+    if orders.get() == "stop":
+        running.get_loop().call_soon_threadsafe(service.stop)
+
+async def poll_async():
+    await sync_to_async(poll)()
+
+leader("feeds", pause=0.01)(globals()[sys.argv[1]])
+import wsgi
+from tenure.integrations.django import _project
+service = _project._leading["feeds"]
+running = service.task
+
+def next_call():
+    orders.put("go on")
+    return seen.get(timeout=30)
+
+def is_open(pid):
+    return ask("SELECT count(*) FROM pg_stat_activity WHERE pid = %s", pid)
+
+first = seen.get(timeout=30)
+pids = [next_call() for _ in range(3)]
+ask("SELECT pg_terminate_backend(%s)", first)
+eventually(lambda: not is_open(first), 30)
+second = next_call()
+_reuse.IDLE_S = 0.1
+orders.put("stop")
+assert pids == [first] * 3 and isinstance(second, int), (first, pids, second)
+eventually(lambda: not is_open(second), 60)
+"""
+
+
+@pytest.mark.parametrize("function", ["poll", "poll_async"])
+def test_poller_keeps_its_connection_until_it_breaks_or_the_term_ends(project: Path, function: str) -> None:
+    psycopg = pytest.importorskip("psycopg")
+    (project / "shop" / "jobs.py").unlink()
+    with running_postgres() as url:
+        parts = psycopg.conninfo.conninfo_to_dict(url)
+        database = {"ENGINE": "django.db.backends.postgresql", "NAME": "postgres"}
+        database |= {key.upper(): parts.get(key, "") for key in ("user", "password", "host", "port")}
+        files = {"settings.py": f"{SETTINGS}DATABASES = {{'default': {database!r}}}", "poller.py": POLLER}
+        with Servers(project, files, DJANGO_SETTINGS_MODULE="settings", TENURE_CONNECT="local") as servers:
+            servers.run(f"python poller.py {function}")

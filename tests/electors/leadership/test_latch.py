@@ -11,6 +11,7 @@ import signal
 import sys
 import threading
 from collections.abc import Generator
+from contextlib import closing
 from typing import Any
 
 import pytest
@@ -249,9 +250,8 @@ def test_waiting_latch_leaves_queue_when_event_loop_exits() -> None:
 @pytest.mark.shows("rule 5")
 def test_cancelling_wait_does_not_stop_latch() -> None:
     async def main(coordinator: Any) -> None:
+        lease = await coordinator.aio.acquire("job")
         async with AsyncLeaderLatch(coordinator, "job") as latch:
-            lease = await coordinator.aio.acquire("job")
-            await latch.start()
             waiting = asyncio.ensure_future(latch.wait())
             await asyncio.sleep(0)
             waiting.cancel()
@@ -274,9 +274,8 @@ def test_wait_cancelled_during_election_raises_cancelled_error() -> None:
             waits.cancel()
             elected.set()
 
+        lease = await coordinator.aio.acquire("job")
         async with AsyncLeaderLatch(coordinator, "job", on_elected=cancel) as latch:
-            lease = await coordinator.aio.acquire("job")
-            await latch.start()
             waits = asyncio.ensure_future(latch.wait(WITHIN_S))
             await spin_loop(2)
             await lease.release()
@@ -325,7 +324,7 @@ def test_latch_can_be_started_after_failed_start(raised: BaseException, error: t
             raise first
         return str(first)
 
-    with tenure.local() as coordinator, LeaderLatch(coordinator, "job", node_id=node_id) as latch:
+    with tenure.local() as coordinator, closing(LeaderLatch(coordinator, "job", node_id=node_id)) as latch:
         with pytest.raises(error):
             latch.start()
         assert not latch.started
@@ -349,7 +348,6 @@ def test_latch_survives_temporary_node_id_error(monkeypatch: pytest.MonkeyPatch)
         FakeCoordinator(real_time=True) as coordinator,
         LeaderLatch(coordinator, "job", node_id=node_id) as latch,
     ):
-        latch.start()
         assert latch.wait(WITHIN_S)
         coordinator.lose("job")
         eventually(lambda: latch.lease is not None and latch.lease.node_id == "me again", WITHIN_S)
@@ -407,7 +405,7 @@ def test_interrupted_start_leaves_no_lease_or_waiter() -> None:
 
     before = signal.signal(signal.SIGINT, interrupt)
     try:
-        with tenure.local() as coordinator, LeaderLatch(coordinator, "job", node_id=node_id) as latch:
+        with tenure.local() as coordinator, closing(LeaderLatch(coordinator, "job", node_id=node_id)) as latch:
             with pytest.raises(KeyboardInterrupt):
                 latch.start()
             assert not latch.started
@@ -443,3 +441,12 @@ def test_options_in_place_of_the_name_are_refused(tenure_fake: FakeCoordinator) 
     options: Any = ElectionOptions()
     with pytest.raises(UsageError, match="a lease name and keywords"):
         LeaderLatch(tenure_fake, options)
+
+
+@pytest.mark.shows("P10")
+def test_with_block_starts_the_latch_and_makes_start_harmless(tenure_local: tenure.Coordinator) -> None:
+    with LeaderLatch(tenure_local, "job") as latch:
+        assert latch.wait(WITHIN_S)
+        latch.start()
+    with pytest.raises(UsageError, match="already been started or closed"):
+        latch.start()

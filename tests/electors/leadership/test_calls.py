@@ -1,0 +1,199 @@
+"""What counts as a success, a failure or a hang of a leader's or supervisor's function, in simulated time."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import pytest
+
+import tenure
+from tenure.electors.reports.status import forget_election
+from tests.electors.leadership.support import NAME
+from tests.electors.leadership.support_simulated import Service
+
+pytestmark = pytest.mark.quick
+
+BOTH_TOOLS = pytest.mark.parametrize("tool", ["leader", "supervisor"])
+
+
+class Replica:
+    """A process with a leader, or with a supervisor of one key. It notes the time and the token of each call."""
+
+    def __init__(
+        self, service: Service, work: Callable[[], Awaitable[object]], tool: str = "leader", **options: Any
+    ) -> None:
+        self.process, coordinator = service.connect(f"host-{len(service.processes)}")
+        self.times: list[float] = []
+        self.tokens: list[int] = []
+
+        async def call(*key: object) -> None:
+            self.times.append(service.timeline.now)
+            self.tokens.append(tenure.assert_leader().token)
+            await work()
+
+        self.runner: Any
+        if tool == "leader":
+            self.runner = tenure.aio.leader(coordinator, NAME, **options)(call)
+            self.process.spawn(self.runner.start())
+        else:
+            self.runner = tenure.aio.Supervisor(coordinator, lambda: ["key"], call, name=NAME, **options)
+            self.process.spawn(self.runner.run())
+        service.wait(0.5)
+
+    def close(self) -> None:
+        self.process.spawn(self.runner.close())
+
+    def gaps(self) -> list[int]:
+        return [round(later - earlier) for earlier, later in itertools.pairwise(self.times)]
+
+
+async def succeed() -> None:
+    pass
+
+
+async def fail() -> None:
+    raise OSError("the password is wrong")
+
+
+async def consume(seconds: int = 100_000) -> None:
+    for _ in range(seconds):
+        tenure.heartbeat()
+        await asyncio.sleep(1)
+
+
+def in_turn(*works: Callable[[], Awaitable[object]]) -> Callable[[], Awaitable[object]]:
+    """Return a function that behaves like the next of ``works`` in each call, and like the last from then on."""
+    remaining = iter(works)
+
+    async def work() -> None:
+        await next(remaining, works[-1])()
+
+    return work
+
+
+def problems_during(service: Service, seconds: int) -> set[str]:
+    """Return what the checks have found. A check without a problem is an empty string."""
+    found = set()
+    for _ in range(seconds // 5):
+        service.wait(5)
+        found.add("".join(service.problems()))
+    return found
+
+
+@pytest.mark.shows("P5")
+@BOTH_TOOLS
+def test_pauses_count_toward_no_limit_and_one_error_is_retried_in_place(service: Service, tool: str) -> None:
+    replica = Replica(service, in_turn(succeed, fail, succeed, fail, succeed), tool, pause=20, timeout=5, late_after=5)
+    assert problems_during(service, 65) == {""}
+    assert replica.gaps() == [20, 1, 20, 1, 20]
+    assert len(set(replica.tokens)) == 1
+
+
+def test_second_error_in_a_row_hands_over(service: Service) -> None:
+    first = Replica(service, in_turn(succeed, fail), pause=5)
+    second = Replica(service, succeed, pause=3600)
+    service.wait(8)
+    assert (len(first.times), len(second.times)) == (3, 1)
+
+
+@pytest.mark.shows("P3")
+@BOTH_TOOLS
+@pytest.mark.parametrize("pause", [0, 300])
+def test_errors_back_off_and_are_reported_whatever_the_pause(service: Service, tool: str, pause: int) -> None:
+    replica = Replica(service, fail, tool, pause=pause)
+    service.wait(10)
+    assert problems_during(service, 100) == {"failing"}
+    assert (replica.gaps()[0], replica.gaps()[-1]) == (1, 30)
+
+
+@pytest.mark.shows("P2")
+def test_standby_takes_over_from_an_endless_function_that_returns(
+    service: Service, caplog: pytest.LogCaptureFixture
+) -> None:
+    Replica(service, lambda: consume(3))
+    standby = Replica(service, consume)
+    service.wait(5)
+    assert standby.runner.is_leader
+    assert "To repeat it, pass pause=" in caplog.text
+
+
+@pytest.mark.shows("P6")
+@BOTH_TOOLS
+@pytest.mark.parametrize(("lasts_s", "problem"), [(28, "failing"), (35, "")])
+def test_endless_call_succeeds_after_30_seconds_of_heartbeats(
+    service: Service, tool: str, lasts_s: int, problem: str
+) -> None:
+    Replica(service, lambda: consume(lasts_s), tool, pause=None)
+    service.wait(3 * lasts_s + 35)
+    assert "".join(service.problems()) == problem
+
+
+def test_heartbeats_do_not_make_a_repeated_call_succeed(service: Service) -> None:
+    Replica(service, in_turn(fail, fail, fail, lambda: consume(60)), pause=1)
+    assert problems_during(service, 60) == {"failing"}
+    service.wait(15)
+    assert not service.problems()
+
+
+@pytest.mark.parametrize(("first", "problems"), [(fail, []), (lambda: consume(1), ["failing"])])
+def test_running_is_a_success_only_if_the_function_has_never_sent_a_heartbeat(
+    service: Service, first: Any, problems: list[str]
+) -> None:
+    Replica(service, in_turn(first, fail, fail, lambda: asyncio.sleep(3600)))
+    service.wait(60)
+    assert service.problems() == problems
+
+
+@pytest.mark.parametrize("pause", [None, 1])
+def test_timeout_is_a_problem_until_the_next_success(service: Service, pause: int | None) -> None:
+    hang = asyncio.Event().wait
+    Replica(service, in_turn(hang, hang, succeed if pause else consume), pause=pause, timeout=50)
+    service.wait(52)
+    assert problems_during(service, 45) == {"failing"}
+    service.wait(65)
+    assert not service.problems()
+
+
+def test_freeze_beyond_the_timeout_is_no_failure_of_the_successor(service: Service) -> None:
+    frozen = Replica(service, consume, timeout=5)
+    Replica(service, consume, timeout=5)
+    frozen.process.freeze(80)
+    service.wait(85)
+    assert problems_during(service, 20) == {""}
+
+
+@pytest.mark.parametrize(("call_s", "handover_s"), [(6, 6), (60, 10)])
+def test_closing_lets_a_repeated_call_finish_or_stops_it_at_a_heartbeat(
+    service: Service, caplog: pytest.LogCaptureFixture, call_s: int, handover_s: int
+) -> None:
+    first = Replica(service, lambda: consume(call_s), pause=0)
+    second = Replica(service, succeed, pause=60)
+    first.close()
+    service.wait(15)
+    assert handover_s <= second.times[0] - first.times[0] < handover_s + 2
+    assert len(first.times) == 1
+    assert "work_failed" not in caplog.text
+
+
+@pytest.mark.shows("P7")
+@BOTH_TOOLS
+def test_work_without_a_process_is_a_problem_until_it_is_forgotten(service: Service, tool: str) -> None:
+    Replica(service, succeed, tool, pause=5).close()
+    service.wait(118)
+    assert not service.problems()
+    service.wait(4)
+    assert service.problems() == ["dead"]
+    service.do(forget_election(service.coordinator, NAME))
+    assert not service.problems()
+
+
+def test_standby_says_once_that_it_waits(service: Service, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO, "tenure")
+    for _ in range(2):
+        Replica(service, succeed, pause=5)
+    service.wait(30)
+    assert caplog.text.count(f"leader.standby name={NAME}") == 1
