@@ -223,6 +223,7 @@ def test_leader_restart_backoff_grows(caplog: pytest.LogCaptureFixture) -> None:
         if errors:
             raise errors.pop()
         ended.set()
+        stop.wait()
 
     during_lifespan(jobs, ended.is_set)
     assert [line.rpartition("=")[2] for line in caplog.messages if "leader.work_failed" in line] == [
