@@ -30,7 +30,9 @@ def send_report(customer, due, key):
 
 
 def next_time(cron, zone, after):
-    return int(next(CronSim(cron, datetime.fromtimestamp(after, ZoneInfo(zone)))).timestamp())
+    times = CronSim(cron, datetime.fromtimestamp(after, ZoneInfo(zone)))
+    # In the hour that daylight saving time repeats, the first of these times can be in the past.
+    return next(int(each.timestamp()) for each in times if each.timestamp() > after)
 
 
 def save_schedule(customer, cron, zone):

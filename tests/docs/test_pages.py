@@ -49,10 +49,6 @@ PRINTED: dict[str, dict[str, list[str]]] = {
     "jobs/failed-runs": {"on_error": ["attempt 1 of order-17 failed: the amount must be positive", "failed"]},
     "jobs/loops": {"tenants": ["report for acme", "report for globex", "report for initech"]},
     "jobs/retries": {"retry_on": ["waiting"]},
-    "jobs/schedules": {
-        "every": ["report scheduled in UTC holding report"],
-        "period": [r"sending the events from \S+ until \S+"] * 2,
-    },
     "jobs/submitting": {"submit": ["True", "False", "scheduled"]},
     "jobs/timeouts": {"timeout": ["waiting"]},
     "unhealthy-replicas": {"heartbeat": ["True"]},

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import runpy
 import subprocess
 import sys
+from datetime import datetime
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -63,3 +66,11 @@ def test_example_prints_expected_output(program: str) -> None:
         [sys.executable, program], cwd=ROOT, env=environ(), capture_output=True, text=True, check=False
     )
     assert (done.returncode, done.stdout.splitlines()) == (0, PRINTED[Path(program).stem]), done.stderr
+
+
+@pytest.mark.shows("P8")
+def test_schedule_saved_in_the_repeated_hour_is_not_due_in_the_past(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "stage", Mock())
+    next_time = runpy.run_path(str(ROOT / "docs/examples/customer_schedules.py"))["next_time"]
+    saved, due = (datetime.fromisoformat(f"2027-{time}+01:00").timestamp() for time in ("10-31 02:10", "11-01 02:30"))
+    assert next_time("30 2 * * *", "Europe/Berlin", saved) == due

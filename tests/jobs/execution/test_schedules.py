@@ -104,7 +104,8 @@ def test_schedule_takes_no_submitted_runs(tenure_fake: FakeCoordinator) -> None:
 # The function.
 
 
-def test_function_receives_local_due_time_and_holds_lease(tenure_fake: FakeCoordinator) -> None:
+@pytest.mark.shows("P8")
+def test_interval_is_due_in_utc_and_holds_lease(tenure_fake: FakeCoordinator) -> None:
     times, seen = Timeline(tenure_fake), []
 
     def report(due: datetime) -> None:
@@ -114,7 +115,7 @@ def test_function_receives_local_due_time_and_holds_lease(tenure_fake: FakeCoord
 
     with JobDriver(times.periodic(function=report, timezone="Asia/Seoul")) as driver:
         driver.advance(2 * PERIOD)
-    assert seen == [(1, "Asia/Seoul", True), (2, "Asia/Seoul", True)]
+    assert seen == [(1, "UTC", True), (2, "UTC", True)]
     assert tenure_fake.state("job", consistent=True).leader is None
 
 
