@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 from collections.abc import Sequence
 from pathlib import Path
@@ -165,16 +166,29 @@ def test_application_serves_without_backend_and_starts_work_when_it_appears(tmp_
         servers.wait_for("prices refreshed")
 
 
-BUSY_WAREHOUSE = """
-import time
+DATABASE = """
+from shop import jobs
+from sqlalchemy import Column, Integer, create_engine, event, orm
 
-tokens = []
+class Stock(orm.declarative_base()):
+    __tablename__ = "stock"
+    id = Column(Integer, primary_key=True)
+    amount = Column(Integer)
 
-class warehouse:
-    def restock(item, token):
-        tokens.append(token)
-        time.sleep(0.005)
-        tokens.append(token)
+engine = create_engine("sqlite:///shop.db")
+Stock.metadata.create_all(engine)
+Session = orm.sessionmaker(engine)
+with Session.begin() as session:
+    session.add(Stock(id=1, amount=0))
+
+@event.listens_for(Stock, "after_update")
+def check_lock(*_):
+    assert jobs.coordinator.state("stock/1", consistent=True).leader, "written outside the lock"
+
+def get_session():
+    with Session() as session:
+        yield session
+        session.commit()
 """
 MORE_REQUESTS_THAN_THREADS = """
 import asyncio, httpx, services
@@ -184,15 +198,18 @@ async def main():
     async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://shop") as client:
         responses = await asyncio.gather(*(client.post("/restock/1") for _ in range(60)))
     assert [response.status_code for response in responses] == [200] * 60
-    assert len(set(services.tokens)) == 60 and services.tokens == sorted(services.tokens)
+    assert services.Session().get(services.Stock, 1).amount == 6000
 
 asyncio.run(main())
 """
 
 
-@pytest.mark.shows("O22")
-def test_lock_in_a_dependency_serves_more_requests_than_there_are_threads(tmp_path: Path) -> None:
-    pytest.importorskip("httpx")
-    files = {**FILES, "services.py": BUSY_WAREHOUSE, "check.py": MORE_REQUESTS_THAN_THREADS}
+@pytest.mark.shows("O22", "P9")
+@pytest.mark.parametrize("order", [r"\1, \2", r"\2, \1"], ids=["lock-first", "session-first"])
+def test_locked_route_loses_no_update_with_more_requests_than_threads(tmp_path: Path, order: str) -> None:
+    pytest.importorskip("sqlalchemy")
+    route, count = re.subn(r"(lease=Depends\(\w+\)), (session=Depends\(\w+\))", order, FILES["lock.py"])
+    assert count == 1
+    files = {**FILES, "lock.py": route, "services.py": DATABASE, "check.py": MORE_REQUESTS_THAN_THREADS}
     with Servers(tmp_path, files, TENURE_CONNECT="local") as servers:
         servers.run("python check.py")
