@@ -23,6 +23,8 @@ OPTIONS = {*inspect.signature(tenure.Coordinator.acquire).parameters, *inspect.s
 
 def run(fragment: str, names: dict[str, Any]) -> object:
     """Run a fragment, adding the code that the table omits, such as the function below a decorator."""
+    if fragment.startswith("@tenure.leader(") and "pause=" not in fragment:
+        return eval(fragment[1:], names)(lambda stop: stop.wait())
     if fragment.startswith("@"):
         return eval(fragment[1:], names)(names["work"])
     if re.match(r"\w+=", fragment):
@@ -39,11 +41,11 @@ def fragment_globals(coordinator: tenure.Coordinator, stack: ExitStack) -> dict[
     stack.callback(lease.release)
     return {
         **{name: getattr(tenure, name) for name in dir(tenure)},
-        **dict.fromkeys(("work", "begin", "end"), lambda *_: "done"),
+        "work": lambda *_: "done",
         "tenure": tenure,
         "coordinator": coordinator,
         "elector": tenure.LeaderElector(coordinator),
-        "latch": tenure.LeaderLatch(coordinator, "job"),
+        "control": tenure.leader(coordinator, "job", pause=5)(lambda: None),
         "lease": lease,
         "lock": tenure.Lock(coordinator, "import"),
         "stop": threading.Event(),

@@ -39,17 +39,16 @@ def test_every_example_is_run_here() -> None:
 def test_second_process_takes_over_with_a_higher_token(tmp_path: Path, how: signal.Signals) -> None:
     with Reader(tmp_path, free_ports(9)) as reader:
         reader.save("leader.py", EXAMPLES["election"])
-        first = the_one_of([reader.start("exec python leader.py")], "leading with")
+        first = the_one_of([reader.start("exec python leader.py")], "leader.elected")
         second = reader.start("exec python leader.py")
-        with tenure.connect(f"127.0.0.1:{reader.ports[-1]}", timeout=30) as client:
-            eventually(lambda: client.state("consumer").waiting, 30, "the second copy waits")
-        assert "leading with" not in second.printed()
+        the_one_of([second], "leader.standby")
+        assert "leader.elected" not in second.printed()
         reader.run(re.findall(r"`(echo .*?)`", read("README.md"))[0])
         eventually((tmp_path / "first.done").exists, 30, "the file is processed")
         assert the_one_of([first, second], "processing hello") is first
         first.end(how)
-        the_one_of([second], "leading with")
-        old, new = (int(re.findall(r"fencing token (\d+)", each.printed())[0]) for each in (first, second))
+        the_one_of([second], "leader.elected")
+        old, new = (int(re.findall(r"leader.elected .*?token=(\d+)", each.printed())[0]) for each in (first, second))
         assert old < new
         if how == signal.SIGINT:
             assert first.process.returncode == 0
@@ -70,7 +69,7 @@ def test_election_runs_with_the_production_line_and_a_strategy(tmp_path: Path) -
         create_certificate(reader)
         for number in (1, 2, 3):
             reader.save(f"leader{number}.py", as_replica(program, number))
-        the_one_of([reader.start(f"exec python leader{number}.py") for number in (1, 2, 3)], "leading with")
+        the_one_of([reader.start(f"exec python leader{number}.py") for number in (1, 2, 3)], "leader.elected")
 
 
 def test_order_is_charged_once_and_shipped_through_a_kill(tmp_path: Path) -> None:

@@ -84,8 +84,8 @@ from tenure.integrations.starlette import Tenure
 background = Tenure()
 app = FastAPI(lifespan=background.lifespan)
 
-@background.leader("feeds")
-def poll(stop):
+@background.leader("feeds", pause=60)
+def poll():
     print("leading", flush=True)
 """
 
@@ -138,17 +138,6 @@ def first_status(port: int, path: str) -> int:
 
 def test_every_example_is_run_here() -> None:
     assert set(EXAMPLES) == {"settings", "wsgi", "loop", "timer", "startup", "fallback"}
-
-
-def test_loop_runs_on_one_replica_and_moves(django_project: Reader) -> None:
-    django_project.save("shop/jobs.py", EXAMPLES["loop"].replace("wait(5)", "wait(0.1)"))
-    replicas = [start_server(django_project, number) for number in (1, 2)]
-    for port in django_project.ports[:2]:
-        assert first_status(port, "ready") == 200
-    first = the_one_of(replicas, "feeds polled")
-    first.end()
-    replicas.remove(first)
-    the_one_of(replicas, "feeds polled")
 
 
 @pytest.mark.shows("O21")

@@ -37,9 +37,9 @@ def test_election_examples_are_those_of_the_readme() -> None:
 def test_commands_show_the_leader_and_make_it_step_down(tmp_path: Path) -> None:
     with Reader(tmp_path, free_ports(9)) as reader:
         reader.save("leader.py", examples("docs/ko.md")["election"])
-        the_one_of([reader.start("exec python leader.py")], "리더입니다")
+        the_one_of([reader.start("exec python leader.py")], "leader.elected")
         standby = reader.start("exec python leader.py")
         export, elections, *others = typed("docs/ko.md", "tenure elections").splitlines()
         eventually(lambda: f":{standby.process.pid}" in reader.run(f"{export}\n{elections}"), 60.0, "it is listed")
         reader.run("\n".join([export, *others]))
-        the_one_of([standby], "리더입니다")
+        the_one_of([standby], "leader.elected")

@@ -144,7 +144,7 @@ async function homeTab() {
         empty(
           "Nothing is running yet",
           "Elections, jobs and leases will appear here.",
-          h("code.sample", '@tenure.leader(coordinator, "consumer")\ndef consume(stop): ...'),
+          h("code.sample", '@tenure.leader(coordinator, "feeds", pause=5)\ndef poll(): ...'),
         ),
       ),
       groupSummary(),

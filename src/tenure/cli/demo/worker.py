@@ -1,10 +1,11 @@
-"""A demo worker, written like an ordinary application: a ranked latch and a job, in a managed group or on a store."""
+"""A demo worker, written like an ordinary application: a ranked leader and a job, in a managed group or on a store."""
 
 from __future__ import annotations
 
 import json
 import os
 import sys
+import threading
 import time
 from contextlib import closing, suppress
 from datetime import datetime
@@ -50,25 +51,30 @@ def main() -> None:
     given = json.loads(sys.argv[1])
     label = given["label"]
     if "TENURE_CONNECT" in os.environ:
-        coordinator = tenure.connect()
+        coordinator = tenure.connect(node_id=label)
     else:
         coordinator = tenure.join(
             given["listen"],
             discover=given["discover"],
             data_dir=given["data_dir"],
             replace_after=REPLACE_AFTER_S,
+            node_id=label,
             zone=label,
             ready_timeout=READY_TIMEOUT_S,
         )
-    latch = tenure.LeaderLatch(
+    has_led = threading.Event()
+
+    @tenure.leader(
         coordinator,
         ELECTION,
+        pause=1,
         lease_time=LEASE_S,
-        node_id=label,
         strategy=RankedStrategy(),
         rank=given["rank"],
         preempt_after=PREEMPT_AFTER_S,
     )
+    def lead() -> None:
+        has_led.set()
 
     def customers(run: Run, after: int | None) -> range:
         return range((after or 0) + 1, given["customers"] + 1)[:100]
@@ -79,15 +85,15 @@ def main() -> None:
     def bill(run: Run, customer: int) -> None:
         run.step("charge", lambda key: charge(given["service"], label, customer, key), key_ttl=24 * 3600)
 
-    latch.start()
+    lead.start()
     if given["rank"] == 1:
         # Any worker can run the job. It begins in the leader, so that one kill interrupts both.
-        latch.wait()
+        has_led.wait()
         while True:
             with suppress(tenure.Unavailable, tenure.Indeterminate):
                 bill.run(RUN)
                 break
-    tenure.serve(coordinator, latch, bill, *(define_sample_jobs(coordinator) if given["web"] else ()))
+    tenure.serve(coordinator, lead, bill, *(define_sample_jobs(coordinator) if given["web"] else ()))
 
 
 if __name__ == "__main__":
