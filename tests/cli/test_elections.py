@@ -11,11 +11,13 @@ from pathlib import Path
 import pytest
 
 import tenure
+from tenure.cli.elections import _details
 from tenure.strategic import RankedStrategy
 from tenure.testing import NodeGroup, eventually
 from tests.cli.support_cli import environ, is_one_line
 from tests.cli.support_cli import tenure as command
-from tests.electors.support_presence import WITHIN_S, elections
+from tests.electors.support_presence import WITHIN_S, Fleet, elections
+from tests.electors.support_presence import fleet as fleet
 
 LATCH = """
 import sys, time, tenure
@@ -67,6 +69,14 @@ def test_step_down_fails_if_the_work_does_not_stop_in_time(tenure_group: NodeGro
         stopped.set()
     assert done.returncode == 1
     assert "still holds 'slow' after 1 s" in done.stderr
+
+
+@pytest.mark.quick
+def test_the_details_say_that_the_lease_of_a_killed_leader_expired(fleet: Fleet) -> None:
+    fleet.latch("web-1")
+    fleet.kill(fleet.leader())
+    fleet.advance(15)
+    assert "last leader     The lease of web-1 expired" in _details(elections(fleet.observer)["consumer"])
 
 
 def test_failures_of_earlier_processes_are_visible(tmp_path: Path) -> None:

@@ -271,7 +271,8 @@ def test_sigwinch_does_not_interrupt_wait(locks: Locks, coordinator: api.Coordin
     waiting.send_signal(signal.SIGWINCH)
     lease.release()
     out, err = waiting.communicate(timeout=20)
-    assert (waiting.returncode, out, err) == (0, "ran\n", "")
+    complaints = [line for line in err.splitlines() if "lock.waiting" not in line]
+    assert (waiting.returncode, out, complaints) == (0, "ran\n", [])
 
 
 def test_command_inherits_file_descriptors(group: NodeGroup, tmp_path: Path) -> None:

@@ -36,6 +36,7 @@ JOB = """
 SERVED = {
     "schedule": "tenure.serve(coordinator, scheduled('job')(job))",
     "latch": "tenure.serve(tenure.LeaderLatch(coordinator, 'job', on_elected=job))",
+    "repeated leader": "tenure.serve(tenure.leader(coordinator, 'job', pause=600)(lambda: job(None)))",
     "asyncio": """
         schedule = tenure.scheduled(coordinator, "job", every=0.1)(job_of_a_task)
         asyncio.run(tenure.aio.serve(coordinator.aio, schedule))

@@ -13,6 +13,7 @@ import pytest
 
 import tenure
 from tenure.cluster.platform import machine
+from tenure.electors.leadership.leader import LeaderService
 from tenure.electors.reports import reporter
 from tenure.electors.reports.status import request_step_down
 from tenure.health import backend
@@ -49,6 +50,13 @@ def latch(stack: ExitStack, coordinator: tenure.Coordinator, name: str, **kwargs
     started = stack.enter_context(tenure.LeaderLatch(coordinator, name, **kwargs))
     started.start()
     return started
+
+
+def leader(stack: ExitStack, coordinator: tenure.Coordinator, name: str, **kwargs: Any) -> LeaderService:
+    service = tenure.leader(coordinator, name, **kwargs)(lambda stop: stop.wait())
+    stack.callback(service.close)
+    service.start()
+    return service
 
 
 def fail_as_leader(coordinator: tenure.Coordinator, name: str, error: Exception, **kwargs: Any) -> None:
@@ -148,22 +156,22 @@ def test_the_pages_show_who_leads_and_why_and_who_votes(
     webs = [fleet.running[address] for address in addresses]
     consumers = []
     for rank, web in enumerate(webs):
-        consumers.append(latch(stack, web, "order-consumer", strategy=RankedStrategy(), rank=rank))
+        consumers.append(leader(stack, web, "order-consumer", strategy=RankedStrategy(), rank=rank))
         indexer = latch(stack, web, "search-indexer", max_leaders=2)
-        assert consumers[0].wait(WITHIN_S)
+        eventually(lambda: consumers[0].is_leader, WITHIN_S)
         assert rank > 1 or indexer.wait(WITHIN_S)
     url = stack.enter_context(serving(fleet.connect(role="admin")))
 
     browser.open(url, ADMIN)
-    browser.sees(row("order-consumer"), "Latch · RankedStrategy Led web-1", "web-2 and 2 more")
-    browser.sees(row("search-indexer"), "2 leaders Led web-1 and web-2 web-4 and web-5")
+    browser.sees(row("order-consumer"), "Leader · RankedStrategy Led web-1", "web-2 and 2 more")
+    browser.sees(row("search-indexer"), "Latch · 2 leaders Led web-1 and web-2 web-4 and web-5")
     browser.sees("#headline.good", "No problems")
     browser.press("order-consumer")
     browser.press("Step down")
     browser.sees("#confirm-text", "web-1 stops its work")
     browser.screenshot("step-down")
     browser.press("Ask to step down")
-    assert consumers[1].wait(WITHIN_S)
+    eventually(lambda: consumers[1].is_leader, WITHIN_S)
     browser.sees("#leaders", "web-2 elected", "rank 1")
     browser.sees("#standbys", "web-1 not a candidate")
     browser.sees("#candidates", "web-2 Leading 1", "web-4 Waiting 2")
@@ -184,7 +192,7 @@ def test_the_pages_show_who_leads_and_why_and_who_votes(
     for web in webs[:3]:
         fail_as_leader(web, "price-feed", ConnectionError("feed.example refused the connection"))
     for web in webs[2:]:
-        latch(stack, web, "price-feed")
+        leader(stack, web, "price-feed")
     stack.enter_context(webs[0].acquire("catalog-import", lease_time=600))  # type: ignore[arg-type]
     browser.press("Overview")
     browser.sees("#headline.bad", "1 problem needs attention", "3 elections · 1 lease")

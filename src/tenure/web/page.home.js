@@ -5,7 +5,7 @@ const PROBLEMS_AT_FIRST = 5;
 const PROBLEM_LABELS = {
   storage_nearly_full: "Nearly full",
   certificate_expiring: "Certificate",
-  dead: "All died",
+  dead: "No process",
   leaderless: "No leader",
 };
 const home = { allProblems: false };

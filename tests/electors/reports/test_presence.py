@@ -85,6 +85,17 @@ def test_a_killed_leader_is_never_a_standby_and_its_lease_is_said_to_have_expire
 
 
 @pytest.mark.quick
+def test_a_process_that_has_just_released_its_lease_is_a_standby_before_it_reports_that(fleet: Fleet) -> None:
+    process = fleet.process("a")
+    participant = reporter.ElectionReporter(process, "consumer", "leader", tenure.ElectionOptions())
+    with tenure.Lock(process, "consumer") as lease:
+        participant.elected(lease)
+        fleet.advance(reporter.WRITE_GAP_S)
+    found = elections(fleet.observer)["consumer"]
+    assert (found.standbys, found.lost_leases) == (("a",), ())
+
+
+@pytest.mark.quick
 def test_a_killed_standby_is_not_listed_once_its_report_is_overdue(fleet: Fleet) -> None:
     fleet.latch("a")
     fleet.leader()
