@@ -1,15 +1,13 @@
-"""Runs the examples in docs/leader.md."""
+"""Runs the ranked example in docs/leader.md on its Raft group. ``printed/`` covers the others."""
 
 from __future__ import annotations
 
 import signal
 from pathlib import Path
 
-import pytest
-
 from tenure.cluster.replica.replica import REPORT_WAITING_S
 from tests.docs.markdown import examples
-from tests.docs.support_terminals import Reader, as_replica, create_certificate, the_one_of, wait_for_more
+from tests.docs.support_terminals import Reader, as_replica, create_certificate, wait_for_more
 from tests.support import eventually
 
 SECRET = "a secret of enough bytes"
@@ -20,26 +18,7 @@ import time
 def consume_batch():
     print("batch begins", flush=True)
     time.sleep(0.5)
-    print("batch ends", flush=True)
 """
-
-
-def test_every_example_is_run_here() -> None:
-    assert set(EXAMPLES) == {"consumer", "endless", "ranked"}
-
-
-@pytest.mark.parametrize("example", ["consumer", "endless"])
-def test_consumer_finishes_its_batch_on_sigterm_and_hands_over(tmp_path: Path, example: str) -> None:
-    with Reader(tmp_path, TENURE_CONNECT="sqlite:///tenure.db") as reader:
-        reader.save("shop.py", SHOP)
-        reader.save("app.py", EXAMPLES[example])
-        replicas = [reader.start("exec python app.py") for _ in range(2)]
-        first = the_one_of(replicas, "batch begins")
-        first.end(signal.SIGTERM)
-        assert first.process.returncode == 0
-        assert first.printed().count("batch begins") == first.printed().count("batch ends")
-        replicas.remove(first)
-        the_one_of(replicas, "batch begins")
 
 
 def test_ranked_consumer_names_a_missing_replica_and_stops_on_sigterm(tmp_path: Path) -> None:
