@@ -79,7 +79,7 @@ def logged_events() -> set[str]:
     texts = [node.value for node in every if isinstance(node, ast.Constant) and isinstance(node.value, str)]
     logged = [node.args[0] for node in every if isinstance(node, ast.Call) and node.args and _name(node.func) in LEVELS]
     # The events of the leadership loop begin with the kind of election.
-    found = [EVENT_AND_FIELD.match(re.sub(r"^%s\.", "leader.", text)) for text in texts]
+    found = [EVENT_AND_FIELD.match(re.sub(r"^%s\.(?=\w+ name=)", "leader.", text)) for text in texts]
     found += [EVENT.match(str(text.value)) for text in logged if isinstance(text, ast.Constant)]
     return {event[1] for event in found if event}
 

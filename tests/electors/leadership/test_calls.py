@@ -12,8 +12,9 @@ import pytest
 
 import tenure
 from tenure.electors.reports.status import forget_election
-from tests.electors.leadership.support import NAME
+from tests.electors.leadership.support import NAME, ranked
 from tests.electors.leadership.support_simulated import Service
+from tests.simulation.elections.worker import hang_for
 
 pytestmark = pytest.mark.quick
 
@@ -158,12 +159,24 @@ def test_timeout_is_a_problem_until_the_next_success(service: Service, pause: in
     assert not service.problems()
 
 
-def test_freeze_beyond_the_timeout_is_no_failure_of_the_successor(service: Service) -> None:
-    frozen = Replica(service, consume, timeout=5)
-    Replica(service, consume, timeout=5)
+@BOTH_TOOLS
+def test_freeze_beyond_the_timeout_is_no_hang(service: Service, caplog: pytest.LogCaptureFixture, tool: str) -> None:
+    frozen = Replica(service, in_turn(lambda: hang_for(83), consume), tool, pause=None, timeout=5)
     frozen.process.freeze(80)
-    service.wait(85)
+    Replica(service, consume, tool, pause=None, timeout=5)
+    service.wait(80)
     assert problems_during(service, 20) == {""}
+    assert "work.hung" not in caplog.text
+
+
+def test_preferred_process_does_not_preempt_while_its_old_call_runs(service: Service) -> None:
+    frozen = Replica(service, lambda: hang_for(50), pause=1, **ranked(1))
+    successor = Replica(service, succeed, pause=1, **ranked(2, preempt_after=3))
+    frozen.process.freeze(15)
+    service.wait(45)
+    assert len(set(successor.tokens)) == 1
+    service.wait(20)
+    assert frozen.runner.is_leader
 
 
 @pytest.mark.parametrize(("call_s", "handover_s"), [(6, 6), (60, 10)])
