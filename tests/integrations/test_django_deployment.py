@@ -165,7 +165,9 @@ def poll():
 async def poll_async():
     await sync_to_async(poll)()
 
-leader("feeds", pause=0.01)(globals()[sys.argv[1]])
+others = set()
+leader("other", pause=0.01)(lambda: others.add(ask("SELECT pg_backend_pid()")))
+leader("feeds", pause=0.1)(globals()[sys.argv[1]])
 import wsgi
 from tenure.integrations.django import _project
 service = _project._leading["feeds"]
@@ -187,6 +189,7 @@ _reuse.IDLE_S = 0.1
 orders.put("stop")
 assert pids == [first] * 3 and isinstance(second, int), (first, pids, second)
 eventually(lambda: not is_open(second), 60)
+assert others and not others & {first, second}
 """
 
 

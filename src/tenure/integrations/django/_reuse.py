@@ -10,11 +10,11 @@ import asyncio
 import contextlib
 import threading
 from collections.abc import AsyncIterator
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from django.db import Error, connections
 
-from tenure.electors.leadership.calls import current_call
+from tenure.electors.leadership.calls import CallRules, current_call
 from tenure.runtime.env import boot_clock
 
 SHORT_PAUSE_S: Final = 10.0
@@ -22,10 +22,20 @@ SHORT_PAUSE_S: Final = 10.0
 IDLE_S: Final = 15.0
 
 
-def repeats_soon() -> bool:
-    """Return whether the calling code belongs to a function with a short pause."""
+def quickly_repeated() -> CallRules | None:
+    """If the calling code belongs to a function with a short pause, return its rules, of which each has its own."""
     call = current_call.get()
-    return call is not None and call.rules.pause_s is not None and call.rules.pause_s <= SHORT_PAUSE_S
+    if call is None or call.rules.pause_s is None or call.rules.pause_s > SHORT_PAUSE_S:
+        return None
+    return call.rules
+
+
+class _Idle(NamedTuple):
+    """What one call has left behind. Only the same function gets it, because it may have changed session settings."""
+
+    function: CallRules
+    since: float
+    connections: list[Any]
 
 
 class IdleConnections:
@@ -33,16 +43,17 @@ class IdleConnections:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        # The connections that each call has left behind, with the time, oldest first.
-        self._idle: list[tuple[float, list[Any]]] = []
+        # The oldest comes first.
+        self._idle: list[_Idle] = []
 
-    def borrow(self) -> None:
+    def borrow(self, function: CallRules) -> None:
         """Give this thread, which has no open connections, the usable ones of an earlier call."""
         with self._lock:
-            if not self._idle:
+            newest = next((each for each in reversed(self._idle) if each.function is function), None)
+            if newest is None:
                 return
-            _, borrowed = self._idle.pop()
-        for connection in borrowed:
+            self._idle.remove(newest)
+        for connection in newest.connections:
             connections[connection.alias] = connection
             # The default of 0 means one connection for each request, and here all the calls count as one.
             if connection.settings_dict["CONN_MAX_AGE"] != 0:
@@ -50,7 +61,7 @@ class IdleConnections:
             if connection.connection is not None and not connection.is_usable():
                 connection.close()
 
-    def hand_back(self) -> None:
+    def hand_back(self, function: CallRules) -> None:
         """Take over this thread's open connections."""
         kept = [each for each in connections.all(initialized_only=True) if _is_worth_keeping(each)]
         for connection in kept:
@@ -59,7 +70,7 @@ class IdleConnections:
             del connections[connection.alias]
         if kept:
             with self._lock:
-                self._idle.append((boot_clock(), kept))
+                self._idle.append(_Idle(function, boot_clock(), kept))
 
     @contextlib.asynccontextmanager
     async def expiring(self) -> AsyncIterator[None]:
@@ -81,8 +92,8 @@ class IdleConnections:
     def _close(self, idle_s: float) -> None:
         expired = []
         with self._lock:
-            while self._idle and boot_clock() - self._idle[0][0] >= idle_s:
-                expired += self._idle.pop(0)[1]
+            while self._idle and boot_clock() - self._idle[0].since >= idle_s:
+                expired += self._idle.pop(0).connections
         for connection in expired:
             with contextlib.suppress(Error):
                 connection.close()
