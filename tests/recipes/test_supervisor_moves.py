@@ -300,7 +300,7 @@ def test_an_endless_call_with_rare_heartbeats_is_no_problem_after_an_outage(flee
             await asyncio.sleep(20)
         await fail(key)
 
-    fleet.start("a", 1, work, refresh=5)
+    fleet.start("a", 1, work, refresh=5, pause=None)
     fleet.wait(18)
     assert fleet.problems()
     fleet.wait(110)

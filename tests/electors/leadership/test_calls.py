@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure.electors.reports.status import forget_election
+from tenure.electors.reports.status import forget_election, request_step_down
 from tests.electors.leadership.support import NAME, ranked
 from tests.electors.leadership.support_simulated import Service
 from tests.simulation.elections.worker import hang_for
@@ -108,7 +108,7 @@ def test_errors_back_off_and_are_reported_whatever_the_pause(service: Service, t
     replica = Replica(service, fail, tool, pause=pause)
     service.wait(10)
     assert problems_during(service, 100) == {"failing"}
-    assert (replica.gaps()[0], replica.gaps()[-1]) == (1, 30)
+    assert (replica.gaps()[0], replica.gaps()[-1]) == (1, 30 if pause or tool == "leader" else 1)
 
 
 @pytest.mark.shows("P2")
@@ -190,6 +190,48 @@ def test_closing_lets_a_repeated_call_finish_or_stops_it_at_a_heartbeat(
     assert handover_s <= second.times[0] - first.times[0] < handover_s + 2
     assert len(first.times) == 1
     assert "work_failed" not in caplog.text
+
+
+@pytest.mark.parametrize(("reason", "call_s"), [("step-down", 100), ("closing", 28)])
+def test_handover_waits_for_a_long_coroutine_without_an_alarm(service: Service, reason: str, call_s: int) -> None:
+    first = Replica(service, lambda: asyncio.sleep(call_s), pause=1)
+    second = Replica(service, succeed, pause=60)
+    service.wait(19)
+    if reason == "closing":
+        first.close()
+    else:
+        service.do(request_step_down(service.coordinator, NAME))
+    assert problems_during(service, call_s) == {""}
+    assert round(second.times[0] - first.times[0]) == call_s
+
+
+def test_recycled_workers_do_not_hide_calls_that_never_return(service: Service) -> None:
+    for _ in range(2):
+        replica = Replica(service, asyncio.Event().wait, pause=1, late_after=80)
+        service.wait(40)
+        problems = service.problems()
+        replica.close()
+        service.wait(12)
+    assert problems == ["failing"]
+
+
+def test_endless_function_recovers_although_its_workers_are_recycled_within_30_seconds(service: Service) -> None:
+    first = Replica(service, in_turn(fail, fail, fail, consume))
+    service.wait(20)
+    Replica(service, consume)
+    assert service.problems() == ["failing"]
+    first.close()
+    service.wait(5)
+    assert not service.problems()
+
+
+def test_successes_in_one_slot_do_not_hide_another_that_never_works(service: Service) -> None:
+    Replica(service, in_turn(*[succeed, succeed, fail] * 50), pause=2, max_leaders=2)
+    Replica(service, fail, pause=2, max_leaders=2)
+    service.wait(10)
+    assert problems_during(service, 130) == {"failing"}
+    Replica(service, succeed, pause=2, max_leaders=2)
+    assert problems_during(service, 10) == {""}
 
 
 @pytest.mark.shows("P7")

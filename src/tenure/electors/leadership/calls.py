@@ -27,7 +27,7 @@ from tenure.runtime.stacks import stack_of_task, stack_of_thread
 LATE_AFTER_S: Final = 600.0
 # How often the watchdog applies the limits.
 CHECK_EVERY_S: Final = 1.0
-# At a planned handover, a repeated call may run for this long if its service is closing or has no timeout.
+# How long a call gets to return, or to send a heartbeat, at a planned handover. See ``WatchedCall.let_finish``.
 STOP_AFTER_S: Final = 10.0
 
 
@@ -127,6 +127,10 @@ class WatchedCall:
         """Whether its heartbeats have gone on for a while. The first may come just before a request that hangs."""
         return self.heartbeat_at - self._first_heartbeat_at >= STEADY_S
 
+    def is_progressing(self, now: float) -> bool:
+        """Return whether it has sent more than one heartbeat, and the last one lately."""
+        return self.heartbeat_at > self._first_heartbeat_at and now - self.heartbeat_at < STEADY_S
+
     def check_endless(self, now: float, *, expects_heartbeats: bool) -> None:
         """Let an endless call succeed if it has worked for long enough. Thread-safe."""
         if self._on_success is None or self.hung_s:
@@ -210,27 +214,32 @@ class WatchedCall:
         self.unwanted_at = min(self.unwanted_at, self._clock() + in_s)
 
     def let_finish(self, cancel: Callable[[], object], *, is_closing: bool) -> None:
-        """End the call for a planned handover, without cancelling it if possible, which could leave a thread running.
+        """End the call for a planned handover. A repeated one gets time to return, and then its next heartbeat raises.
 
-        A repeated call first gets some time to return. After that, its next heartbeat raises, and if it sends none,
-        ``cancel`` is called.
+        A cancelled coroutine may leave a thread running beside the successor. So a repeated call that sends no
+        heartbeat is only cancelled when it hangs, or when its service is closing and it has no timeout.
         """
-        allowed_s = 0.0 if self.rules.is_endless else self.rules.timeout_s or STOP_AFTER_S
+        rules = self.rules
+        allowed_s = 0.0 if rules.is_endless else rules.timeout_s or STOP_AFTER_S
         if is_closing:
             allowed_s = min(allowed_s, STOP_AFTER_S)
         left_s = max(0.0, self.began_at + allowed_s - self._clock())
-        self.expect_end(left_s)
+        cancel_at = math.inf
+        if rules.is_endless or (is_closing and rules.timeout_s is None):
+            cancel_at = self._clock() + STOP_AFTER_S
+        if rules.is_endless or is_closing:
+            self.expect_end(left_s)
         if self._stop_timer is not None:
             self._stop_timer.cancel()
-        self._stop_timer = self._task.get_loop().call_later(left_s, self._stop_at_heartbeat, cancel)
+        self._stop_timer = self._task.get_loop().call_later(left_s, self._stop_at_heartbeat, cancel, cancel_at)
 
-    def _stop_at_heartbeat(self, cancel: Callable[[], object]) -> None:
+    def _stop_at_heartbeat(self, cancel: Callable[[], object], cancel_at: float) -> None:
         self.must_stop = True
-        patience_s = STOP_AFTER_S
-        if self.rules.timeout_s is not None:
-            # The watchdog comes first, so that a hang counts as one.
-            patience_s = self.rules.timeout_s + 2 * CHECK_EVERY_S
-        self._stop_timer = self._task.get_loop().call_later(self.heartbeat_at + patience_s - self._clock(), cancel)
+        if self.has_sent_heartbeat:
+            cancel_at = max(cancel_at, self.heartbeat_at + STOP_AFTER_S)
+        # The watchdog comes first, so that a hang counts as one.
+        hung_at = self.heartbeat_at + (self.rules.timeout_s or self.rules.late_after_s) + 2 * CHECK_EVERY_S
+        self._stop_timer = self._task.get_loop().call_later(min(cancel_at, hung_at) - self._clock(), cancel)
 
     def note_return(self) -> None:
         """Thread-safe. The pause counts from here, even if the event loop learns of it later."""
