@@ -206,7 +206,7 @@ async def _lock(args: argparse.Namespace, preference: Preference) -> int:
 
 
 class Bid:
-    """This process's part in the election. With ``--preempt-after`` it behaves as a latch that leads only once."""
+    """This process's part in the election. With ``--preempt-after`` it is listed, and can be asked to step down."""
 
     def __init__(self, coordinator: AsyncCoordinator, args: argparse.Namespace, preference: Preference) -> None:
         from tenure.electors.leadership.campaign import Campaign

@@ -94,6 +94,7 @@ class WatchedCall:
         self.slots: list[context.AnyLease] = []
         self.rules = rules
         self._was_preempted = False
+        self._has_succeeded = False
         self._first_heartbeat_at = math.inf
         self._on_success = on_success
         self._on_change = on_change
@@ -133,21 +134,21 @@ class WatchedCall:
 
     def check_endless(self, now: float, *, expects_heartbeats: bool) -> None:
         """Let an endless call succeed if it has worked for long enough. Thread-safe."""
-        if self._on_success is None or self.hung_s:
+        if self._has_succeeded or self.hung_s:
             return
         is_steady = self.has_progressed if expects_heartbeats else now - self.began_at >= STEADY_S
         if is_steady:
             call_loop(self._task.get_loop(), self.succeed)
 
     def succeed(self) -> None:
-        on_success, self._on_success = self._on_success, None
-        if on_success is not None and not self.lease.lost.is_set():
-            on_success()
+        if not self._has_succeeded and not self.lease.lost.is_set():
+            self._has_succeeded = True
+            if self._on_success is not None:
+                self._on_success()
 
     def attempt_s(self, now: float) -> float:
         """Return how long the attempt has taken. In an endless call that works, each sign of life begins a new one."""
-        has_succeeded = self._on_success is None
-        if self.rules.is_endless and (has_succeeded or self._is_judged):
+        if self.rules.is_endless and (self._has_succeeded or self._is_judged):
             return self.silent_s(now)
         return now - self.began_at
 
@@ -252,6 +253,7 @@ class WatchedCall:
         for timer in (self._expiry_timer, self._stop_timer):
             if timer is not None:
                 timer.cancel()
+        # A success that the watchdog has just found must not be reported after the failure.
         self._on_success = None
 
 

@@ -134,9 +134,9 @@ class AsyncService(ServiceOwner[S]):
             await self._service.close()
 
     async def _exit(self, error: BaseException | None) -> None:
-        if isinstance(error, GeneratorExit) and self._service is not None:
+        if isinstance(error, GeneratorExit):
             # A coroutine that is being closed must not await.
-            self._service.stop()
+            self._begin_closing()
         else:
             await self.close()
 

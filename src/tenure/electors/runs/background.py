@@ -35,8 +35,7 @@ class Background:
         self._live: dict[ThreadFuture[Any], Callable[[], bool]] = {}
         self._tasks: dict[ThreadFuture[Any], asyncio.Task[None]] = {}
         self.workers = ThreadPool("tenure-worker")
-        # This pool is unbounded, because a latch's callback may occupy its thread for as long as the latch is the
-        # leader.
+        # This pool is unbounded, because an endless function occupies its thread for its whole term.
         self.latches = ThreadPool("tenure-worker", sys.maxsize)
         # Functions that close the running latches at interpreter exit, keyed by latch.
         self.closers: dict[object, Callable[[], Coroutine[Any, Any, None]]] = {}

@@ -23,7 +23,7 @@ IDLE_S: Final = 15.0
 
 
 def quickly_repeated() -> CallRules | None:
-    """If the calling code belongs to a function with a short pause, return its rules, of which each has its own."""
+    """If the calling code belongs to a function with a short pause, return its rules, which identify it."""
     call = current_call.get()
     if call is None or call.rules.pause_s is None or call.rules.pause_s > SHORT_PAUSE_S:
         return None
@@ -33,7 +33,7 @@ def quickly_repeated() -> CallRules | None:
 class _Idle(NamedTuple):
     """What one call has left behind. Only the same function gets it, because it may have changed session settings."""
 
-    function: CallRules
+    rules: CallRules
     since: float
     connections: list[Any]
 
@@ -46,10 +46,10 @@ class IdleConnections:
         # The oldest comes first.
         self._idle: list[_Idle] = []
 
-    def borrow(self, function: CallRules) -> None:
+    def borrow(self, rules: CallRules) -> None:
         """Give this thread, which has no open connections, the usable ones of an earlier call."""
         with self._lock:
-            newest = next((each for each in reversed(self._idle) if each.function is function), None)
+            newest = next((each for each in reversed(self._idle) if each.rules is rules), None)
             if newest is None:
                 return
             self._idle.remove(newest)
@@ -61,7 +61,7 @@ class IdleConnections:
             if connection.connection is not None and not connection.is_usable():
                 connection.close()
 
-    def hand_back(self, function: CallRules) -> None:
+    def hand_back(self, rules: CallRules) -> None:
         """Take over this thread's open connections."""
         kept = [each for each in connections.all(initialized_only=True) if _is_worth_keeping(each)]
         for connection in kept:
@@ -70,7 +70,7 @@ class IdleConnections:
             del connections[connection.alias]
         if kept:
             with self._lock:
-                self._idle.append(_Idle(function, boot_clock(), kept))
+                self._idle.append(_Idle(rules, boot_clock(), kept))
 
     @contextlib.asynccontextmanager
     async def expiring(self) -> AsyncIterator[None]:
