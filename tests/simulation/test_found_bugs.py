@@ -18,6 +18,9 @@ FOUND = {
     "one slow search does not hold up the founders for long": ("group", "forming-many", 20270102),
     "a leader that is preempted while it hangs stands aside": ("elections", "ranked", 20270105),
     "a late call that finally raises stays a problem": ("elections", "outage", 9),
+    "a freeze that outlasts the timeout is no hang": ("elections", "frozen", 30),
+    "a process whose old call still runs does not preempt its successor": ("elections", "unstoppable", 23),
+    "heartbeats do not hide repeated calls that all fail": ("elections", "failing", 9),
 }
 
 

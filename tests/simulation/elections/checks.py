@@ -49,6 +49,11 @@ QUICK_ATTEMPTS = 10
 ATTEMPT_EVERY_S = 10.0
 # A run goes on for at least this long after the last event, which may yet cause a false alarm.
 AFTERMATH_S = 60.0
+# After these times, code that has been told to stop is a problem, and so is a service without any process.
+OVERRUN_S = 60.0
+ABANDONED_S = 120.0
+# The tolerance for the beginning and the end of such a problem.
+REPORTING_S = 15.0
 HISTOGRAM_S = (30, 60, 90, 180, 360, 720, 1440, math.inf)
 
 GREEN = "health is green"
@@ -68,12 +73,19 @@ class Health(NamedTuple):
 
 
 class Judge:
-    """Collects the ``entries`` and the ``health`` of a run, both in the order of their times."""
+    """Collects the ``entries`` and the ``health`` of a run, both in the order of their times.
+
+    Attributes:
+        freezes: when a worker was suspended, and when it woke up.
+        overruns: when a function ignored that it was told to stop, and when it returned.
+    """
 
     def __init__(self, script: Script) -> None:
         self.script = script
         self.entries: list[Entry] = []
         self.health: list[Health] = []
+        self.freezes: list[tuple[float, float]] = []
+        self.overruns: list[tuple[float, float]] = []
         self._counts: Counter[str] = Counter()
         self._replicas = range(len(script.workers))
         self._faults = {each for phase in script.phases for each in phase.conditions if each in SICK}
@@ -96,13 +108,15 @@ class Judge:
 
     def verdict(self) -> Counter[str]:
         """Raise a Violation, or return how much was checked, and how soon the service was back to normal."""
-        safety = list(self._overlaps())[:1]
+        safety = [*self._late_starts(), *self._overlaps()][:1]
         checks = (
             self._stranded(),
             self._not_resumed(),
             self._crowded_out(),
             self._unnoticed(),
+            self._unreported(),
             self._false_alarms(),
+            self._moved_by_an_error(),
             self._hammered(),
             self._restless(),
         )
@@ -136,6 +150,12 @@ class Judge:
         return seconds
 
     # Safety.
+
+    def _late_starts(self) -> Iterator[str]:
+        self._counts["freezes"] += len(self.freezes)
+        for entry in self.entries:
+            if entry.is_lost:
+                yield f"a call began on a lost lease: {entry}"
 
     def _overlaps(self) -> Iterator[str]:
         for before, after in self._successive():
@@ -226,22 +246,58 @@ class Judge:
         has_just_ended = any(since - RETRY_S - self._attempt_s <= each <= until for each in ends)
         return self.script.slots > 1 and has_just_ended and any(each.done for each in self._between(since, until))
 
+    def _overdue(self) -> Iterator[tuple[float, float, str]]:
+        """Return from when until when something has lasted long enough to be a problem. Some periods are empty."""
+        script = self.script
+        for began, ended in self.overruns:
+            yield began + OVERRUN_S, ended, "a function does not stop"
+        for phase in script.phases:
+            if set(phase.conditions) == {Condition.ABSENT}:
+                yield phase.began + ABANDONED_S, phase.ended, "all processes have stopped"
+
+    def _unreported(self) -> Iterator[str]:
+        for began, ended, what in self._overdue():
+            for now, problems in self.health:
+                if began + REPORTING_S <= now < ended:
+                    self._counts[f"checks that health is red when {what}"] += 1
+                    if not problems:
+                        yield f"health is green at {now:.0f} s, although {what}"
+
+    def _is_overdue(self, now: float) -> bool:
+        periods = [(began, ended) for began, ended, _ in self._overdue() if began < ended]
+        return any(began - REPORTING_S <= now < ended + REPORTING_S for began, ended in periods)
+
     def _false_alarms(self) -> Iterator[str]:
         """Only a sick replica or a backend that is down is a cause for alarm, and not for long after it has gone."""
         for now, problems in self.health:
+            if self._is_overdue(now):
+                continue
             recent = {each for one in self._replicas for each in self._conditions(one, now - self._recovery_s, now)}
             if not recent.intersection(SICK) and not self._is_backend_down(now - RETRY_S, now + HEALTH_EVERY_S):
                 self._counts["checks for false alarms"] += 1
                 if problems:
                     yield f"a false alarm at {now:.0f} s: {problems[0]}"
 
-    # A shared outage does not get worse through tenure.
+    # A failure does not get worse through tenure.
+
+    def _moved_by_an_error(self) -> Iterator[str]:
+        """A single error is retried in place, unless it has ended a leader's endless function."""
+        script = self.script
+        has_other_causes = self._faults or script.restarts or script.backend_outages
+        if has_other_causes or (script.is_endless and script.kind != "supervisor"):
+            return
+        for at in self.moves():
+            if at >= script.error_every_s:
+                yield f"a single error has moved the work at {at:.0f} s"
 
     def _hammered(self) -> Iterator[str]:
         script = self.script
         workers = sum(script.workers)
-        # A supervisor repeats a call after its usual pause, if that is shorter.
-        per_s = 1 / min(script.pause_s, ATTEMPT_EVERY_S) if script.kind == "supervisor" else workers / ATTEMPT_EVERY_S
+        per_s = workers / ATTEMPT_EVERY_S
+        if script.kind == "supervisor":
+            # It repeats a call after its usual pause, if that is shorter, but at most once a second.
+            pause_s = math.inf if script.is_endless else max(1.0, script.pause_s)
+            per_s = 1 / min(pause_s, ATTEMPT_EVERY_S)
         for phase in script.phases:
             seconds = phase.ended - phase.began
             for name, attempts in Counter(each.name for each in self._failed_calls(phase)).items():
@@ -284,7 +340,7 @@ class Judge:
     def _missing(self) -> list[str]:
         """Return what the last two health checks lack for the run to end."""
         script = self.script
-        has_had_events = script.restarts or script.backend_outages or script.error_every_s < math.inf
+        has_had_events = script.restarts or script.backend_outages or script.freezes or script.error_every_s < math.inf
         if len(self.health) < 2 or self.health[-2].at < script.calm_at + (AFTERMATH_S if has_had_events else 0.0):
             return ["more time passes"]
         before, last = self.health[-2:]
@@ -302,6 +358,9 @@ class Judge:
         elif self._faults:
             # A wait may have doubled once, if it ran out during the attempts of the others.
             wait_s = 2 * max(FIRST_WAIT_S, FIRST_WAIT_ATTEMPTS * self._attempt_s)
+        elif script.has_timeout and any(ended - began > OVERRUN_S for began, ended in self.overruns):
+            # A function that does not stop sends no heartbeats either, so it has timed out.
+            wait_s = FIRST_WAIT_ATTEMPTS * script.timeout_s
         return script.calm_at + self._recovery_s + wait_s
 
     def _count_recovery(self) -> None:

@@ -17,7 +17,8 @@ Incident = Callable[[Script, random.Random], Script]
 
 
 def healthy(kind: str, workers: tuple[int, ...], seconds: float = ROUTINE_S) -> Script:
-    return Script(kind, workers, phases_of((seconds, (Condition.HEALTHY,) * len(workers))), timeout_s=60.0)
+    phases = phases_of((seconds, (Condition.HEALTHY,) * len(workers)))
+    return Script(kind, workers, phases, timeout_s=60.0, is_endless=kind != "supervisor")
 
 
 def with_outage(script: Script, fault: Condition, seconds: float, *, stays_broken: int | None = None) -> Script:

@@ -1,25 +1,74 @@
-"""Deliberate bugs in the rules that move work away from a sick replica."""
+"""Deliberate bugs in the rules for the code under a lease, and in those that move work away from a sick replica."""
 
 from __future__ import annotations
 
+import asyncio
+import math
+import threading
 from functools import partial
+from typing import Any
 
-from tenure.electors.leadership import backoff
-from tenure.electors.leadership.calls import CallRules, WatchedCall
+from tenure.core.api.lease import AsyncLease
+from tenure.electors.leadership import backoff, watchdog
+from tenure.electors.leadership.calls import CallRules, StopEvent, WatchedCall
 from tenure.electors.leadership.failures import FailureRecord
+from tenure.electors.leadership.loop import Leadership
 from tenure.electors.reports.reporter import ElectionReporter
-from tenure.recipes.supervision import service
+from tenure.health import elections as health
+from tenure.recipes.supervision import failures, service
 from tenure.recipes.supervision.failures import CallFailures
 from tenure.recipes.supervision.placement import Survey
 from tests.simulation.elections.run import play
-from tests.simulation.mutant import LIVENESS, SAFETY, Mutant, Patch, patched
+from tests.simulation.mutant import LIVENESS, SAFETY, Mutant, Patch, patched, replaced
 
 STRANDED = LIVENESS + "a healthy replica could do"
+GREEN = LIVENESS + "health is green"
+FALSE_ALARM = LIVENESS + "a false alarm"
+LATE_START = SAFETY + "a call began on a lost lease"
 
 
 def _mutant(patch: Patch, profile: str, expected: str, seed: int = 0) -> Mutant:
     return Mutant(patch, partial(play, profile), expected, seed)
 
+
+def _calls_after_expiry(attempt: Any) -> Any:
+    async def unchecked(leadership: Leadership, work: Any, *callbacks: Any) -> Any:
+        term = leadership._term
+        if term is not None and not term.over.done() and term.lease.lost.is_set():
+            await work(term.lease)
+        return await attempt(leadership, work, *callbacks)
+
+    return unchecked
+
+
+def _idles_after_returning(attempt: Any) -> Any:
+    async def idling(leadership: Leadership, work: Any, *callbacks: Any) -> Any:
+        async def work_and_idle(lease: AsyncLease) -> None:
+            await work(lease)
+            call = leadership._term and leadership._term.call
+            while call and call.rules.is_endless and leadership.lease is not None:
+                call.heartbeat()
+                await asyncio.sleep(1)
+
+        return await attempt(leadership, work_and_idle, *callbacks)
+
+    return idling
+
+
+def _succeeds(heartbeat: Any, *, is_endless: bool) -> Any:
+    def succeeding(call: WatchedCall) -> None:
+        heartbeat(call)
+        if call.rules.is_endless == is_endless:
+            call.succeed()
+
+    return succeeding
+
+
+def _ignores_heartbeats(check: Any) -> Any:
+    return lambda call, now, **options: check(call, now, expects_heartbeats=False)
+
+
+_CANCELS_AT_ONCE = patched(WatchedCall, "let_finish", lambda call, cancel, **options: cancel())
 
 MUTANTS = {
     "the workers of a failing replica pass the lease around": _mutant(
@@ -35,7 +84,7 @@ MUTANTS = {
         patched(service, "backoff_after", lambda *args: backoff.Backoff()), "supervisor", STRANDED, seed=6
     ),
     "a planned move cancels the call": _mutant(
-        patched(WatchedCall, "let_finish", lambda call, cancel, **options: cancel()),
+        _CANCELS_AT_ONCE,
         "supervisor",
         SAFETY + "two holders",
     ),
@@ -43,7 +92,7 @@ MUTANTS = {
         patched(CallRules, "is_timeout", lambda *args: False), "group", STRANDED, seed=6
     ),
     "hung work is not reported": _mutant(
-        patched(ElectionReporter, "hangs", lambda *args: None), "ranked", LIVENESS + "health is green", seed=4
+        patched(ElectionReporter, "hangs", lambda *args: None), "ranked", GREEN, seed=4
     ),
     "hung calls keep their turns": _mutant(
         patched(service.Supervision, "_free_turns_of", lambda *args: None), "tenants", LIVENESS + "hung keys"
@@ -51,7 +100,59 @@ MUTANTS = {
     "the next holder of a hung key does not report it": _mutant(
         patched(service.Supervision, "_note_failing_keys", lambda *args: None),
         "tenants",
-        LIVENESS + "health is green",
+        GREEN,
         seed=2,
+    ),
+    "the lease is not checked before a repeated call": _mutant(
+        replaced(Leadership, "attempt", _calls_after_expiry), "frozen", LATE_START, seed=10
+    ),
+    "stop does not read the lease's clock": _mutant(
+        patched(StopEvent, "is_set", threading.Event.is_set), "frozen", LATE_START, seed=3
+    ),
+    "only the I/O thread cancels a coroutine": _mutant(
+        patched(WatchedCall, "cancel_at_expiry", lambda *args: None), "frozen", LATE_START, seed=12
+    ),
+    "a handover cancels a leader's repeated call": _mutant(_CANCELS_AT_ONCE, "pauses", SAFETY + "two holders", seed=89),
+    "every error ends the term": _mutant(
+        patched(Leadership, "_call_succeeded", lambda leadership, term: leadership._observer.succeeded()),
+        "pauses",
+        LIVENESS + "a single error has moved",
+        seed=19,
+    ),
+    "an endless function may return": _mutant(
+        replaced(Leadership, "attempt", _idles_after_returning), "failing", GREEN, seed=1
+    ),
+    "any heartbeat is a success": _mutant(
+        replaced(WatchedCall, "heartbeat", partial(_succeeds, is_endless=True)), "failing", GREEN
+    ),
+    "running for a while is always a success": _mutant(
+        replaced(WatchedCall, "check_endless", _ignores_heartbeats), "failing", GREEN, seed=3
+    ),
+    "heartbeats are no success": _mutant(
+        patched(WatchedCall, "has_progressed", False), "failing", LIVENESS + "a single error has moved", seed=40
+    ),
+    "a slow error counts like any other": _mutant(
+        patched(ElectionReporter, "failed_slowly", lambda *args: None), "failing", GREEN, seed=3
+    ),
+    "without a pause, an error is retried at once": _mutant(
+        patched(failures, "PAUSE_MIN_S", 0.1), "pauses", LIVENESS + "too many attempts", seed=3
+    ),
+    "waiting for stop is no sign of life": _mutant(
+        patched(WatchedCall, "show_life", lambda *args: None), "pauses", FALSE_ALARM, seed=23
+    ),
+    "code that outlives its term is not reported": _mutant(
+        patched(watchdog, "OVERDUE_STOP_S", math.inf), "unstoppable", GREEN
+    ),
+    "code that outlives its term is a problem too soon": _mutant(
+        patched(watchdog, "OVERDUE_STOP_S", 15.0), "unstoppable", FALSE_ALARM
+    ),
+    "a service without processes is no problem": _mutant(
+        patched(health, "NO_WORKER_S", math.inf), "stopped", GREEN, seed=1
+    ),
+    "a service without processes is a problem at once": _mutant(
+        patched(health, "NO_WORKER_S", 0.0), "stopped", FALSE_ALARM
+    ),
+    "heartbeats make a repeated call a success": _mutant(
+        replaced(WatchedCall, "heartbeat", partial(_succeeds, is_endless=False)), "failing", GREEN, seed=175
     ),
 }

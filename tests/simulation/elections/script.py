@@ -34,6 +34,7 @@ class Condition(enum.Enum):
     STOPS_SLOWLY = "hangs, and takes a minute to stop"
     BLOCKED = "blocks its event loop"
     CRASHES = "crashes whenever it works"
+    RETURNS = "returns from its endless function"
 
 
 WORKING = (Condition.HEALTHY, Condition.OTHER_KEYS)
@@ -63,6 +64,14 @@ class Restart(NamedTuple):
     workers: int
 
 
+class Freeze(NamedTuple):
+    """The next worker whose call succeeds after ``at`` is suspended, just before that call ends or just after."""
+
+    at: float
+    seconds: float
+    in_work: bool
+
+
 @dataclass(frozen=True)
 class Script:
     """A service and its life. In the last phase, which has no end, every replica has been repaired.
@@ -72,8 +81,12 @@ class Script:
         hung_keys: if there are any, the calls for other keys never hang.
         call_s: how long a call takes to succeed.
         slow_failure_s: how long a call takes to raise slowly.
+        is_endless: the function has its own loop, and sleeps for ``pause_s`` itself.
+        heartbeat_comes_first: an endless function sends it before each call, and otherwise after.
+        has_steps: a repeated call that is slow to fail sends heartbeats meanwhile.
         error_every_s: until the last phase, a single healthy call raises this long after the previous one did.
         backend_outages: when tenure's own backend goes down, and when it returns.
+        ignores_stop_from: an endless function that is told to stop after this time goes on until the last phase.
     """
 
     kind: str
@@ -87,10 +100,16 @@ class Script:
     hung_keys: tuple[str, ...] = ()
     call_s: float = CALL_S
     slow_failure_s: float = SLOW_FAILURE_S
+    is_endless: bool = False
+    heartbeat_comes_first: bool = True
+    has_steps: bool = False
     # Only the simulation plays the following.
+    is_blocking: bool = False
     error_every_s: float = math.inf
     restarts: tuple[Restart, ...] = ()
     backend_outages: tuple[tuple[float, float], ...] = ()
+    freezes: tuple[Freeze, ...] = ()
+    ignores_stop_from: float = math.inf
 
     @property
     def slots(self) -> int:
@@ -140,9 +159,10 @@ class Script:
         return [NAME]
 
     def __str__(self) -> str:
-        lines = [f"{self.kind}: {self.workers=} {self.has_timeout=} {self.keys=} {self.concurrency=}"]
+        lines = [f"{self.kind}: {self.workers=} {self.has_timeout=} {self.keys=} {self.concurrency=} {self.has_steps=}"]
         lines += [f"{self.pause_s=} {self.timeout_s=} {self.hung_keys=} {self.call_s=} {self.slow_failure_s=}"]
-        lines += [f"{self.error_every_s=} {self.backend_outages=} {self.restarts=}"]
+        lines += [f"{self.error_every_s=} {self.backend_outages=} {self.restarts=} {self.freezes=}"]
+        lines += [f"{self.is_endless=} {self.is_blocking=} {self.heartbeat_comes_first=} {self.ignores_stop_from=}"]
         lines += [f"{each.began:6.0f} s: {' | '.join(one.value for one in each.conditions)}" for each in self.phases]
         return "\n".join(lines).replace("self.", "")
 
@@ -163,6 +183,7 @@ def draw_script(kind: str, seed: int, *, changes: int = 4, long_s: float = 130.0
     draw = random.Random(f"{kind} {seed}")
     workers = tuple(draw.choice((1, 1, 2, 3, 4, 4)) for _ in range(draw.choice((2, 3, 3))))
     possible = [each for each in Condition if kind == "supervisor" or each not in _ABOUT_KEYS]
+    possible.remove(Condition.RETURNS)
     conditions = [Condition.HEALTHY] * len(workers)
     if draw.random() < 0.3:
         conditions[draw.randrange(len(workers))] = Condition.ABSENT
@@ -179,7 +200,8 @@ def draw_script(kind: str, seed: int, *, changes: int = 4, long_s: float = 130.0
         is_long = not remaining or draw.random() < 0.25
         steps.append((long_s if is_long else draw.uniform(1, 30), tuple(conditions)))
     has_timeout = draw.random() < 0.75
-    return Script(kind, workers, phases_of(*steps), has_timeout, draw.choice((3, 8, 12)), draw.choice((None, 2, 8)))
+    keys, concurrency = draw.choice((3, 8, 12)), draw.choice((None, 2, 8))
+    return Script(kind, workers, phases_of(*steps), has_timeout, keys, concurrency, is_endless=kind != "supervisor")
 
 
 def draw_slow_script(seed: int) -> Script:

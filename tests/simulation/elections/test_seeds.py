@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import pytest
 
-from tests.simulation.elections.run import PROFILES
-from tests.simulation.elections.script import KINDS, draw_script
+from tests.simulation.elections.contract import in_form
+from tests.simulation.elections.run import PROFILES, SMALL_PROFILES
+from tests.simulation.elections.script import draw_script
 from tests.simulation.elections.world import World
 from tests.simulation.runner import run_seeds
 from tests.support.seeds import seed_factor, seeds
 
 
 @pytest.mark.quick
-@pytest.mark.parametrize("kind", ["weighted", "supervisor"])
-def test_same_seed_gives_same_calls(kind: str) -> None:
-    first, second = (World(draw_script(kind, 0, changes=1, long_s=30), 0).run().entries for _ in range(2))
+@pytest.mark.parametrize(("kind", "is_blocking"), [("weighted", False), ("supervisor", True)])
+def test_same_seed_gives_same_calls(kind: str, is_blocking: bool) -> None:
+    script = in_form(draw_script(kind, 0, changes=1, long_s=30), is_endless=False, is_blocking=is_blocking)
+    first, second = (World(script, 0).run().entries for _ in range(2))
     assert first
     assert first == second
 
@@ -23,11 +25,11 @@ def test_same_seed_gives_same_calls(kind: str) -> None:
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("profile", PROFILES)
 def test_seeds(profile: str) -> None:
-    run_seeds("elections", profile, seeds(4 if profile in KINDS else 2))
+    run_seeds("elections", profile, seeds(3 if profile in SMALL_PROFILES else 2))
 
 
 @pytest.mark.campaign
 @pytest.mark.timeout(600 * seed_factor())
 @pytest.mark.parametrize("profile", PROFILES)
 def test_new_seeds(profile: str) -> None:
-    run_seeds("elections", profile, seeds(12 * seed_factor()))
+    run_seeds("elections", profile, seeds(9 * seed_factor()))

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
+import threading
 from typing import Any
 
 import tenure
 from tenure.health.elections import check_elections
 from tenure.runtime.errors import CoordinationError
+from tenure.runtime.thread_pool import run_in_pool
 from tests.simulation.elections.checks import HEALTH_EVERY_S, Health, Judge
-from tests.simulation.elections.script import RESTART_S, Condition, Restart, Script
+from tests.simulation.elections.script import CALL_S, RESTART_S, Condition, Restart, Script
+from tests.simulation.elections.threads import Threads, simulated_threads
 from tests.simulation.elections.worker import Entry, Worker
 from tests.simulation.jobs.backends import Network, SimulatedNode, SimulatedStore
 from tests.simulation.jobs.processes import Process, Timeline
@@ -28,6 +32,7 @@ class SimulatedWorker(Worker):
         self._io, coordinator = world.connect(f"replica-{replica}:{len(world.processes) // 2}")
         self._application = Process(world.timeline, self._io.name)
         world.processes.append(self._application)
+        self._parts = [self._io, self._application]
         super().__init__(world.script, replica, coordinator)
         world.workers.append(self)
         self._application.spawn(self._live())
@@ -41,8 +46,8 @@ class SimulatedWorker(Worker):
     def _exit(self) -> None:
         if self._io.dead:
             return
-        self._io.kill()
-        self._application.kill()
+        for part in self._parts:
+            part.kill()
         self._world.workers.remove(self)
         if self.terminated.is_set():
             self._world.timeline.at(RESTART_S, self._world.start_worker, self.replica)
@@ -64,8 +69,9 @@ class SimulatedWorker(Worker):
         return self._world.timeline.now
 
     def record(self, entry: Entry) -> None:
-        log.info("%.2f %s slot=%d token=%d %s done=%s", *entry)
-        self._world.judge.entries.append(entry)
+        if not self._world.has_ended:
+            log.info("%.2f %s slot=%d token=%d %s done=%s is_lost=%s", *entry)
+            self._world.judge.entries.append(entry)
 
     def block(self, seconds: float) -> None:
         self._application.freeze(seconds)
@@ -73,6 +79,50 @@ class SimulatedWorker(Worker):
     def crash(self) -> None:
         self._exit()
         self._world.timeline.at(RESTART_S, self._world.start_worker, self.replica)
+
+    async def _succeed(self, lease: Any) -> None:
+        freezes = self._world.freezes
+        if freezes and freezes[0].at <= self.now():
+            freeze = freezes.pop(0)
+            self._world.timeline.at(CALL_S / 2 if freeze.in_work else 2 * CALL_S, self._freeze, freeze.seconds)
+        await super()._succeed(lease)
+
+    def _freeze(self, seconds: float) -> None:
+        log.info("%.2f %s is frozen for %g s", self.now(), self._io.name, seconds)
+        self._world.judge.freezes.append((self.now(), self.now() + seconds))
+        for part in self._parts:
+            # They wake up in any order.
+            part.freeze(seconds + self._world.timeline.random.uniform(0, 0.005))
+
+    async def _loop(self, key: str = "", stop: threading.Event | None = None) -> None:
+        try:
+            await super()._loop(key, stop)
+        finally:
+            if self.script.ignores_stop_from <= self.now() < self.script.repaired_at and not self._world.has_ended:
+                await self.uninterrupted(self._go_on())
+
+    async def _go_on(self) -> None:
+        log.info("%.2f %s does not stop", self.now(), self._io.name)
+        began = self.now()
+        while self.now() < self.script.repaired_at:
+            await self._succeed(tenure.current_lease())
+            await self.sleep(self.script.pause_s)
+        self._world.judge.overruns.append((began, self.now()))
+
+
+class BlockingWorker(SimulatedWorker):
+    """The application's loop plays tenure's background loop, and the application runs in threads."""
+
+    def __init__(self, world: World, replica: int) -> None:
+        super().__init__(world, replica)
+        self._threads = world.threads[self._application] = Threads(self._application)
+        self._parts.append(self._threads)
+
+    async def sleep(self, seconds: float) -> None:
+        self._threads.sleep(seconds)
+
+    async def _invoke(self, method: Any) -> None:
+        await run_in_pool(self._threads.latches, method)
 
 
 class Machines:
@@ -119,6 +169,9 @@ class World(Machines):
         self.judge = Judge(script)
         self.workers: list[SimulatedWorker] = []
         self.error_at = script.error_every_s
+        self.freezes = list(script.freezes)
+        self.threads: dict[object, Threads] = {}
+        self.has_ended = False
 
     def run(self) -> Judge:
         log.info("%s", self.script)
@@ -129,16 +182,24 @@ class World(Machines):
         for began, ended in self.script.backend_outages:
             self.timeline.at(began, self._server.crash, ended - began)
         process, coordinator = self.connect("observer")
-        try:
-            self.complete(process.spawn(self._watch(coordinator)))
-            raise_violations(self.timeline.crashes, [])
-        finally:
-            self.close()
+        with simulated_threads(self.threads) if self.script.is_blocking else contextlib.nullcontext():
+            try:
+                self.complete(process.spawn(self._watch(coordinator)))
+                raise_violations(self.timeline.crashes, [])
+            finally:
+                self.close()
         return self.judge
+
+    def close(self) -> None:
+        self.has_ended = True
+        for threads in self.threads.values():
+            threads.dispose()
+        super().close()
 
     def start_worker(self, replica: int) -> None:
         if self.script.phase_at(self.timeline.now).conditions[replica] is not Condition.ABSENT:
-            SimulatedWorker(self, replica)
+            worker = BlockingWorker if self.script.is_blocking else SimulatedWorker
+            worker(self, replica)
 
     def _restart(self, restart: Restart) -> None:
         for worker in [each for each in self.workers if each.replica == restart.replica][: restart.workers]:
