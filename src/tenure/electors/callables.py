@@ -156,6 +156,8 @@ def _is_generator_function(function: object) -> bool:
 
 
 def _runs_later(tool: str) -> str:
+    if tool in ("leader", "Supervisor"):
+        return "its body would never run, so do the work without yield"
     block = {"Lock": "lock", "Limit": "limit.slot()"}.get(tool, "elector.leading(name)")
     return f"its body would run later, without the lease, so put `with {block}:` inside it instead"
 
