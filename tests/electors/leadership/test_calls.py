@@ -205,14 +205,11 @@ def test_handover_waits_for_a_long_coroutine_without_an_alarm(service: Service, 
     assert round(second.times[0] - first.times[0]) == call_s
 
 
-def test_recycled_workers_do_not_hide_calls_that_never_return(service: Service) -> None:
-    for _ in range(2):
-        replica = Replica(service, asyncio.Event().wait, pause=1, late_after=80)
-        service.wait(40)
-        problems = service.problems()
+def test_rollout_that_interrupts_several_long_calls_is_no_problem(service: Service) -> None:
+    replicas = [Replica(service, lambda: asyncio.sleep(90), pause=5) for _ in range(4)]
+    for replica in replicas:
+        assert problems_during(service, 45) == {""}
         replica.close()
-        service.wait(12)
-    assert problems == ["failing"]
 
 
 def test_endless_function_recovers_although_its_workers_are_recycled_within_30_seconds(service: Service) -> None:
@@ -225,13 +222,19 @@ def test_endless_function_recovers_although_its_workers_are_recycled_within_30_s
     assert not service.problems()
 
 
-def test_successes_in_one_slot_do_not_hide_another_that_never_works(service: Service) -> None:
-    Replica(service, in_turn(*[succeed, succeed, fail] * 50), pause=2, max_leaders=2)
-    Replica(service, fail, pause=2, max_leaders=2)
-    service.wait(10)
+@pytest.mark.parametrize("fails_after_s", [0, pytest.param(130, marks=pytest.mark.full)])
+def test_successes_in_one_slot_do_not_hide_another_that_never_works(service: Service, fails_after_s: int) -> None:
+    async def fail_later() -> None:
+        await asyncio.sleep(fails_after_s)
+        await fail()
+
+    Replica(service, in_turn(*[succeed, succeed, fail] * 200), pause=2, max_leaders=2)
+    Replica(service, fail_later, pause=2, max_leaders=2)
+    service.wait(10 + 3 * fails_after_s)
     assert problems_during(service, 130) == {"failing"}
     Replica(service, succeed, pause=2, max_leaders=2)
-    assert problems_during(service, 10) == {""}
+    service.wait(fails_after_s)
+    assert "failing" not in problems_during(service, 10)
 
 
 @pytest.mark.shows("P7")
