@@ -6,6 +6,7 @@ import json
 import subprocess
 import sys
 import threading
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -58,8 +59,8 @@ def test_step_down_fails_if_the_work_does_not_stop_in_time(tenure_group: NodeGro
     stopped = threading.Event()
     with (
         tenure.connect(tenure_group.endpoints) as coordinator,
-        tenure.LeaderLatch(coordinator, "slow", on_lost=lambda _: stopped.wait(WITHIN_S)) as leader,
-        tenure.LeaderLatch(coordinator, "slow") as standby,
+        closing(tenure.LeaderLatch(coordinator, "slow", on_lost=lambda _: stopped.wait(WITHIN_S))) as leader,
+        closing(tenure.LeaderLatch(coordinator, "slow")) as standby,
     ):
         leader.start()
         assert leader.wait(WITHIN_S)

@@ -54,7 +54,6 @@ if STATE == "busy":
 def work() -> dict[str, Any]:
     own = f"own/{os.getpid()}"
     with limit, latch:
-        latch.start()
         assert latch.wait(20)
     assert threads.run_if_leader(own, int).result(20) == strategic.run_if_leader("strategic", int) == 0
     assert asyncio.run(coordinator.aio.state(own)).status == "free"

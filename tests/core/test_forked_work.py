@@ -29,7 +29,7 @@ def test_child_forked_in_worker_thread_keeps_its_exit_status() -> None:
             eventually(lambda: "supervisor" in statuses, 30)
         with tenure.LeaderLatch(coordinator, "b", on_elected=lambda lease: job("callback")) as latch:
             eventually(lambda: "callback" in statuses, 30)
-        leader = tenure.leader(coordinator, "b")(lambda stop: job("leader"))
+        leader = tenure.leader(coordinator, "b", pause=60)(lambda: job("leader"))
         leader.start()
         eventually(lambda: "leader" in statuses, 30)
         leader.close()
@@ -52,7 +52,6 @@ def test_forked_child_can_close_but_not_serve_parents_services() -> None:
         supervisor = tenure.recipes.Supervisor(coordinator, list, print, refresh=60)
         latch = tenure.LeaderLatch(coordinator, "b")
         with schedule, supervisor, latch:
-            latch.start()
             latch.wait()
             if (child := ctypes.PyDLL(None).fork()) == 0:
                 signal.alarm(20)

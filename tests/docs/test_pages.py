@@ -51,7 +51,6 @@ PRINTED: dict[str, dict[str, list[str]]] = {
     "jobs/retries": {"retry_on": ["waiting"]},
     "jobs/submitting": {"submit": ["True", "False", "scheduled"]},
     "jobs/timeouts": {"timeout": ["waiting"]},
-    "unhealthy-replicas": {"heartbeat": ["True"]},
     "strategic": {
         "ranked": ["Skipped(reason='not_elected', holder=None)", "written by big-machine", "written by small-machine"],
     },

@@ -160,9 +160,9 @@ def test_latch_reports_each_leadership_period() -> None:
             assert latch.wait(20)
 
         async def main() -> None:
-            async with tenure.aio.LeaderLatch(coordinator, "job", listeners=[notes, metrics]) as latch:
-                await latch.for_tenant("acme").close()
-                await latch.start()
+            latch = tenure.aio.LeaderLatch(coordinator, "job", listeners=[notes, metrics])
+            await latch.for_tenant("acme").close()
+            async with latch:
                 assert await latch.wait(20)
 
         asyncio.run(main())

@@ -120,7 +120,6 @@ def test_on_lost_that_raises_is_counted() -> None:
         tenure.local() as coordinator,
         tenure.LeaderLatch(coordinator, "poll", on_lost=lambda lease: 1 / 0, listeners=[metrics]) as latch,
     ):
-        latch.start()
         assert latch.wait(20)
     assert flush(20)
     assert metrics.counted("runs", result="completed") == metrics.counted("action_errors") == 1

@@ -48,7 +48,6 @@ def stack() -> Iterator[ExitStack]:
 
 def latch(stack: ExitStack, coordinator: tenure.Coordinator, name: str, **kwargs: Any) -> tenure.LeaderLatch:
     started = stack.enter_context(tenure.LeaderLatch(coordinator, name, **kwargs))
-    started.start()
     return started
 
 

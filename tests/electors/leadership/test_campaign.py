@@ -11,6 +11,7 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from typing import Any
 
 import pytest
@@ -46,7 +47,7 @@ class Election:
         latch = tenure.LeaderLatch(
             self.coordinator, NAME, node_id=f"rank{rank}{worker}", max_leaders=max_leaders, **more
         )
-        return self._stack.enter_context(latch)
+        return self._stack.enter_context(closing(latch))
 
     def start(self, rank: int, /, max_leaders: int = 1, *, worker: str = "", **more: Any) -> tenure.LeaderLatch:
         latch = self.latch(rank, max_leaders, worker=worker, **more)
@@ -108,7 +109,6 @@ def test_preempted_work_stops_under_a_renewed_lease_and_runs_again_later(electio
         may_return.wait(30)
 
     with election.latch(2, on_elected=work) as worse:
-        worse.start()
         eventually(lambda: starts)
         better = election.start(1)
         assert election.seconds_until(lambda: not worse.is_leader) >= AFTER_S
@@ -277,7 +277,10 @@ def test_step_down_for_a_standby_that_never_claims_neither_stalls_nor_flaps(elec
 
 
 def test_latch_without_a_strategy_steps_down_to_the_back_of_the_queue(tenure_fake: FakeCoordinator) -> None:
-    with tenure.LeaderLatch(tenure_fake, NAME) as first, tenure.LeaderLatch(tenure_fake, NAME) as second:
+    with (
+        closing(tenure.LeaderLatch(tenure_fake, NAME)) as first,
+        closing(tenure.LeaderLatch(tenure_fake, NAME)) as second,
+    ):
         first.start()
         assert first.wait(20)
         second.start()

@@ -10,6 +10,7 @@ import random
 import threading
 import zlib
 from collections import Counter
+from contextlib import closing
 from typing import Any
 
 import pytest
@@ -264,7 +265,7 @@ def test_full_storage_affects_neither_the_latch_nor_closing(fleet: Fleet, monkey
         refused.append(write)
         raise Unavailable("the records are full")
 
-    with tenure.LeaderLatch(process, "consumer") as latch:
+    with closing(tenure.LeaderLatch(process, "consumer")) as latch:
         with monkeypatch.context() as patch:
             patch.setattr(process._backend, "write_record", refuse)
             latch.start()
@@ -303,7 +304,10 @@ def test_liveness_is_judged_by_the_clock_of_the_backend(monkeypatch: pytest.Monk
     with tenure.connect("memory://skewed") as reader, tenure.connect("memory://skewed") as behind:
         loop = behind._backend.loop
         monkeypatch.setattr(loop, "wall", lambda wall=loop.wall: wall() - 3600)
-        with tenure.LeaderLatch(behind, "consumer") as leader, tenure.LeaderLatch(behind, "consumer") as standby:
+        with (
+            closing(tenure.LeaderLatch(behind, "consumer")) as leader,
+            closing(tenure.LeaderLatch(behind, "consumer")) as standby,
+        ):
             leader.start()
             standby.start()
             eventually(lambda: [len(each.standbys) for each in elections(reader).values() if each.leaders] == [1], 30)
