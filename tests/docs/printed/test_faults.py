@@ -224,11 +224,12 @@ FAULTS = {
     "cron": CLOCK_CHANGES,
     "lock": [*ANY_WORK, Trial.one_raises],
 }
-# These programs get every fault at every interval.
+# The full tier tries every fault on these programs.
 MAIN_PROGRAMS = ("README.md:consume", "docs/leader.md:consume-endless")
-# The others run once a second, except under these faults.
+# A simulated hour takes about a minute, so only a blocking and an asyncio poller wait through one.
+HOURLY_PROGRAMS = ("README.md:consume", "docs/integrations/fastapi.md:refresh_prices")
+# Under the other faults, the interval is a second.
 INTERVALS_S = {
-    Trial.no_fault: (1, HOUR_S),
     Trial.freeze_in_sleep: (1, 300),
     Trial.all_raise: (1, 300),
     Trial.spring: (60, HOUR_S),
@@ -244,11 +245,15 @@ def cases() -> Iterator[object]:
             continue
         is_main = program.name in MAIN_PROGRAMS
         for fault in FAULTS[program.kind]:
-            intervals_s = (1, 300, HOUR_S) if is_main else INTERVALS_S.get(fault, (1,))
+            intervals_s = list(INTERVALS_S.get(fault, (1,)))
+            if program.name in HOURLY_PROGRAMS and fault in (Trial.no_fault, Trial.all_raise):
+                intervals_s.append(HOUR_S)
             for interval_s in intervals_s if program.has_interval else (1,):
                 marks = [pytest.mark.shows(SCENARIOS[fault])] if fault in SCENARIOS else []
                 if interval_s > 60 or not (is_main or fault in SCENARIOS):
                     marks.append(pytest.mark.campaign)
+                if interval_s == HOUR_S:
+                    marks.append(pytest.mark.timeout(900))
                 name = f"{program.name}-{fault.__name__}-{interval_s}s"
                 yield pytest.param(program, fault, interval_s, id=name, marks=marks)
 
@@ -259,7 +264,7 @@ def forker() -> Iterator[socket.socket]:
         pytest.importorskip(module)
     ours, theirs = socket.socketpair()
     command = [sys.executable, "-m", "tests.docs.printed"]
-    with subprocess.Popen(command, stdin=theirs, stdout=subprocess.DEVNULL, cwd=ROOT, env=environ({})), ours:
+    with subprocess.Popen(command, stdin=theirs.fileno(), stdout=subprocess.DEVNULL, cwd=ROOT, env=environ({})), ours:
         theirs.close()
         yield ours
 
