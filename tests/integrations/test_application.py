@@ -76,7 +76,7 @@ def test_declaring_does_not_connect_and_there_is_no_default_backend() -> None:
     before, jobs = set(threading.enumerate()), Tenure()
     jobs.job("a", every=1)(lambda run: None)
     jobs.scheduled("b", every=1)(lambda due: None)
-    jobs.leader("c")(idle)
+    jobs.leader("c", pause=60)(idle)
     jobs.page(insecure=True)
     assert set(threading.enumerate()) <= before
     with pytest.raises(tenure.UsageError, match="TENURE_CONNECT is not set"):
@@ -100,7 +100,7 @@ def test_each_kind_of_work_runs_in_each_lifespan(target: str, tmp_path: Path, mo
             f"job-{name}", every=2, catch_up="latest", each=lambda run, after: [] if after else [1], once_per="run"
         )(function)
         assert jobs.scheduled(f"scheduled-{name}", every=1)(function) is function
-        assert jobs.leader(f"leader-{name}")(function) is function
+        assert jobs.leader(f"leader-{name}", pause=60)(function) is function
     expected = {
         (f"{kind}-{name}", 10, name == "def") for kind in ("job", "scheduled", "leader") for name in ("def", "async")
     }
@@ -154,14 +154,14 @@ def test_application_starts_and_stops_although_its_store_is_down() -> None:
     pytest.importorskip("psycopg")
     jobs = Tenure(f"postgresql://127.0.0.1:{free_ports(1)[0]}/shop")
     jobs.job("a", every=3600)(lambda run: None)
-    jobs.leader("b")(idle)
+    jobs.leader("b", pause=60)(idle)
     during_lifespan(jobs)
 
 
 def test_coordinator_factory_can_start_embedded_node() -> None:
     address = f"127.0.0.1:{free_ports(1)[0]}"
     jobs = Tenure(lambda: tenure.join(address, single=True, ephemeral=True))
-    jobs.leader("prices")(idle)
+    jobs.leader("prices", pause=60)(idle)
     for _ in range(2):
         during_lifespan(jobs, lambda: jobs.coordinator.state("prices").leader)
 
@@ -185,12 +185,6 @@ def test_blocking_leader_holds_lease_until_it_has_stopped(tenure_group: NodeGrou
     assert seen == ["began", "ended"] * 2
 
 
-def test_leader_function_that_returns_keeps_lease() -> None:
-    jobs, returned = Tenure("local"), threading.Event()
-    jobs.leader("prices")(lambda stop: returned.set())
-    during_lifespan(jobs, returned.is_set, lambda: jobs.coordinator.acquire("prices", wait_time=0.3) is None)
-
-
 def test_leader_restarts_after_awaiting_cancelled_future() -> None:
     jobs, calls = Tenure("local"), []
 
@@ -201,13 +195,14 @@ def test_leader_restarts_after_awaiting_cancelled_future() -> None:
             broken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             broken.cancel()
             await broken
+        await asyncio.Event().wait()
 
     during_lifespan(jobs, lambda: len(calls) == 2)
 
 
 def test_lease_uses_url_as_node_id_even_with_options() -> None:
     jobs = Tenure("local", url="http://web-1")
-    jobs.leader("prices", lease_time=30)(idle)
+    jobs.leader("prices", lease_time=30, pause=60)(idle)
     during_lifespan(
         jobs,
         lambda: [(lease.node_id, lease.lease_time) for lease in jobs.coordinator.leases()] == [("http://web-1", 30)],
@@ -286,9 +281,9 @@ MISTAKES: dict[str, Callable[[Any], object]] = {
     "no-marker": lambda jobs: jobs.migration("a", is_applied=None)(idle),
     "reserved-id": lambda jobs: jobs.migration("tenure.migrations", is_applied=idle),
     "generator-migration": lambda jobs: jobs.migration("a", is_applied=idle)(generator),
-    "migration-and-leader": lambda jobs: (jobs.migration("a", is_applied=idle)(idle), jobs.leader("a")(idle)),
-    "twice": lambda jobs: (jobs.leader("a")(idle), jobs.job("a")(print)),
-    "late": lambda jobs: during_lifespan(jobs, lambda: jobs.leader("a")(idle)),
+    "migration-and-leader": lambda jobs: (jobs.migration("a", is_applied=idle)(idle), jobs.leader("a", pause=60)(idle)),
+    "twice": lambda jobs: (jobs.leader("a", pause=60)(idle), jobs.job("a")(print)),
+    "late": lambda jobs: during_lifespan(jobs, lambda: jobs.leader("a", pause=60)(idle)),
     "two-lifespans": lambda jobs: during_lifespan(jobs, lambda: during_lifespan(jobs)),
     "ignored-namespace": lambda jobs: during_lifespan(type(jobs)(tenure.local, namespace="shop")),
     "async-opener": lambda jobs: during_lifespan(type(jobs)(idle)),

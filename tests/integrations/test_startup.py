@@ -101,7 +101,7 @@ def test_work_starts_after_all_migrations(background: Tenure, tenure_fake: FakeC
 
     job = background.job("job")(lambda run: events.append("job"))
     background.scheduled("schedule", every=5)(lambda due: events.append("schedule"))
-    background.leader("leader")(lambda stop: events.append("leader"))
+    background.leader("leader", pause=60)(lambda: events.append("leader"))
     supervisor = background.supervisor("tenants", keys=form(lambda: (key for key in ["acme"])))
     supervisor(form(lambda key: events.append(tenure.assert_leader().name)))
     background.migration("v2", is_applied=form(lambda: "ended" in events))(form(slow))

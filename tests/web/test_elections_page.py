@@ -47,8 +47,7 @@ def stack() -> Iterator[ExitStack]:
 
 
 def latch(stack: ExitStack, coordinator: tenure.Coordinator, name: str, **kwargs: Any) -> tenure.LeaderLatch:
-    started = stack.enter_context(tenure.LeaderLatch(coordinator, name, **kwargs))
-    return started
+    return stack.enter_context(tenure.LeaderLatch(coordinator, name, **kwargs))
 
 
 def leader(stack: ExitStack, coordinator: tenure.Coordinator, name: str, **kwargs: Any) -> LeaderService:
