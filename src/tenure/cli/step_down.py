@@ -120,6 +120,6 @@ def _wait_for_successor(coordinator: Coordinator, name: str, old: LeaderInfo, wa
         else:
             raise CoordinationError(
                 f"{old.node_id} still holds {name!r} after {wait_s:g} s",
-                "it releases the lease when its work returns; "
+                "it releases the lease when its work returns, so allow for a long call with --wait; "
                 f"if that hangs, restart it or run '{program()} revoke {name}'",
             )
