@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from tests.simulation.elections.contract import in_form
+from tests.simulation.elections.incidents import healthy, with_outage
 from tests.simulation.elections.run import PROFILES, SMALL_PROFILES
-from tests.simulation.elections.script import draw_script
+from tests.simulation.elections.script import Condition
 from tests.simulation.elections.world import World
 from tests.simulation.runner import run_seeds
 from tests.support.seeds import seed_factor, seeds
@@ -15,7 +18,8 @@ from tests.support.seeds import seed_factor, seeds
 @pytest.mark.quick
 @pytest.mark.parametrize(("kind", "is_blocking"), [("weighted", False), ("supervisor", True)])
 def test_same_seed_gives_same_calls(kind: str, is_blocking: bool) -> None:
-    script = in_form(draw_script(kind, 0, changes=1, long_s=30), is_endless=False, is_blocking=is_blocking)
+    service = replace(healthy(kind, (1, 1)), timeout_s=5)
+    script = in_form(with_outage(service, Condition.HANGS, 10), is_endless=True, is_blocking=is_blocking)
     first, second = (World(script, 0).run().entries for _ in range(2))
     assert first
     assert first == second
