@@ -45,6 +45,8 @@ class Leaders:
             self.calls.append(host)
             self.began_at[host] = self.fleet.observer.clock.now()
             work(stop)
+            # Returning would be a failure, which these tests retry without a pause.
+            stop.wait()
 
         before = self.competitors()
         self.functions.append(work)
