@@ -110,7 +110,7 @@ MUTANTS = {
         patched(StopEvent, "is_set", threading.Event.is_set), "frozen", LATE_START, seed=3
     ),
     "only the I/O thread cancels a coroutine": _mutant(
-        patched(WatchedCall, "cancel_at_expiry", lambda *args: None), "frozen", LATE_START, seed=12
+        patched(watchdog.Watchdog, "_watch_deadline", lambda *args: None), "frozen", LATE_START, seed=12
     ),
     "a handover cancels a leader's repeated call": _mutant(_CANCELS_AT_ONCE, "pauses", SAFETY + "two holders", seed=89),
     "every error ends the term": _mutant(

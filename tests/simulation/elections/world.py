@@ -7,10 +7,8 @@ import contextlib
 import logging
 import threading
 from typing import Any
-from unittest import mock
 
 import tenure
-from tenure.electors.leadership.calls import WatchedCall
 from tenure.health.elections import check_elections
 from tenure.runtime.errors import CoordinationError
 from tenure.runtime.thread_pool import run_in_pool
@@ -184,11 +182,7 @@ class World(Machines):
         for began, ended in self.script.backend_outages:
             self.timeline.at(began, self._server.crash, ended - began)
         process, coordinator = self.connect("observer")
-        with (
-            # Calls that time out together would otherwise do so in the order of their addresses.
-            mock.patch.object(WatchedCall, "__hash__", lambda call: call.lease.token),
-            simulated_threads(self.threads) if self.script.is_blocking else contextlib.nullcontext(),
-        ):
+        with simulated_threads(self.threads) if self.script.is_blocking else contextlib.nullcontext():
             try:
                 self.complete(process.spawn(self._watch(coordinator)))
                 raise_violations(self.timeline.crashes, [])

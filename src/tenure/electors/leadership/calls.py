@@ -101,7 +101,6 @@ class WatchedCall:
         self._task = task
         self._clock = lease._state.owner.clock
         self._is_judged = not rules.is_endless
-        self._expiry_timer: asyncio.TimerHandle | None = None
         self._stop_timer: asyncio.TimerHandle | None = None
         self.began_at = self.heartbeat_at = self._alive_until = self._clock()
 
@@ -199,17 +198,6 @@ class WatchedCall:
 
     # Stopping.
 
-    def cancel_at_expiry(self, cancel: Callable[[], object]) -> None:
-        """Watch the lease's deadline from the call's own event loop.
-
-        After a freeze, this timer is due in the same iteration as whatever the coroutine awaits, and the coroutine only
-        resumes in the next. The I/O thread's notice may come later than that.
-        """
-        if self.lease.lost.is_set():
-            cancel()
-        elif not self.lease._state.released_by_holder:
-            self._expiry_timer = self._task.get_loop().call_later(self.lease.remaining(), self.cancel_at_expiry, cancel)
-
     def expect_end(self, in_s: float = 0.0) -> None:
         """Note that the call is to stop, so that the watchdog reports it if it does not. Thread-safe."""
         self.unwanted_at = min(self.unwanted_at, self._clock() + in_s)
@@ -250,9 +238,8 @@ class WatchedCall:
     def close(self) -> None:
         self.note_return()
         self.set_hung(0.0)
-        for timer in (self._expiry_timer, self._stop_timer):
-            if timer is not None:
-                timer.cancel()
+        if self._stop_timer is not None:
+            self._stop_timer.cancel()
         # A success that the watchdog has just found must not be reported after the failure.
         self._on_success = None
 
