@@ -150,10 +150,13 @@ def test_running_is_a_success_only_if_the_function_has_never_sent_a_heartbeat(
 
 
 @pytest.mark.parametrize("pause", [None, 1])
-def test_timeout_is_a_problem_until_the_next_success(service: Service, pause: int | None) -> None:
+def test_timeout_is_a_problem_until_the_next_success(
+    service: Service, caplog: pytest.LogCaptureFixture, pause: int | None
+) -> None:
     hang = asyncio.Event().wait
     Replica(service, in_turn(hang, hang, succeed if pause else consume), pause=pause, timeout=50)
     service.wait(52)
+    assert ", in work\n" in caplog.text
     assert problems_during(service, 45) == {"failing"}
     service.wait(65)
     assert not service.problems()

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import math
 import threading
+import weakref
 from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -98,7 +99,9 @@ class WatchedCall:
         self._first_heartbeat_at = math.inf
         self._on_success = on_success
         self._on_change = on_change
-        self._task = task
+        self._loop = task.get_loop()
+        # A failed task has the error, whose traceback has this object. That cycle would keep the call's variables.
+        self._task = weakref.ref(task)
         self._clock = lease._state.owner.clock
         self._is_judged = not rules.is_endless
         self._stop_timer: asyncio.TimerHandle | None = None
@@ -137,7 +140,7 @@ class WatchedCall:
             return
         is_steady = self.has_progressed if expects_heartbeats else now - self.began_at >= STEADY_S
         if is_steady:
-            call_loop(self._task.get_loop(), self.succeed)
+            call_loop(self._loop, self.succeed)
 
     def succeed(self) -> None:
         if not self._has_succeeded and not self.lease.lost.is_set():
@@ -185,7 +188,10 @@ class WatchedCall:
         return TimeoutError(f"the call made no progress for {self.hung_s:g} s")
 
     def stack(self) -> list[FrameType]:
-        return stack_of_task(self._task) if self.thread is None else stack_of_thread(self.thread)
+        if self.thread is not None:
+            return stack_of_thread(self.thread)
+        task = self._task()
+        return [] if task is None else stack_of_task(task)
 
     def waiting(self, name: str, is_limit: bool) -> contextlib.nullcontext[Callable[[context.AnyLease], object]]:
         return contextlib.nullcontext(self._add_slot if is_limit else lambda lock: None)
@@ -220,7 +226,7 @@ class WatchedCall:
             self.expect_end(left_s)
         if self._stop_timer is not None:
             self._stop_timer.cancel()
-        self._stop_timer = self._task.get_loop().call_later(left_s, self._stop_at_heartbeat, cancel, cancel_at)
+        self._stop_timer = self._loop.call_later(left_s, self._stop_at_heartbeat, cancel, cancel_at)
 
     def _stop_at_heartbeat(self, cancel: Callable[[], object], cancel_at: float) -> None:
         self.must_stop = True
@@ -228,7 +234,7 @@ class WatchedCall:
             cancel_at = max(cancel_at, self.heartbeat_at + STOP_AFTER_S)
         # The watchdog comes first, so that a hang counts as one.
         hung_at = self.heartbeat_at + (self.rules.timeout_s or self.rules.late_after_s) + 2 * CHECK_EVERY_S
-        self._stop_timer = self._task.get_loop().call_later(min(cancel_at, hung_at) - self._clock(), cancel)
+        self._stop_timer = self._loop.call_later(min(cancel_at, hung_at) - self._clock(), cancel)
 
     def note_return(self) -> None:
         """Thread-safe. The pause counts from here, even if the event loop learns of it later."""
