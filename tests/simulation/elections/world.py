@@ -6,9 +6,12 @@ import asyncio
 import contextlib
 import logging
 import threading
+from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import tenure
+from tenure.electors.candidates import candidate
 from tenure.health.elections import check_elections
 from tenure.runtime.errors import CoordinationError
 from tenure.runtime.thread_pool import run_in_pool
@@ -145,9 +148,16 @@ class Machines:
         self.backends.append(backend)
         return process, tenure.Coordinator(backend).aio
 
+    def _spawn_here(self, work: Any) -> None:
+        process = asyncio.get_running_loop()
+        assert isinstance(process, Process)
+        process.spawn(work)
+
     def complete(self, task: asyncio.Task[Any]) -> Any:
-        while not task.done():
-            self.timeline.step()
+        # A candidate registers again from tenure's background thread, which would race with the simulated time.
+        with mock.patch.object(candidate, "background", return_value=SimpleNamespace(run=self._spawn_here)):
+            while not task.done():
+                self.timeline.step()
         return task.result()
 
     def close(self) -> None:
