@@ -184,7 +184,8 @@ class LeaderLatch(_Latch[Lease], BlockingState, BlockingService[Leadership]):
         return self._wait(self._service.wait(timeout))
 
     def __enter__(self) -> LeaderLatch:
-        self.start()
+        if not self.started:
+            self.start()
         self._is_entered = True
         return self
 
@@ -229,7 +230,8 @@ class AsyncLeaderLatch(_Latch[AsyncLease], AsyncState, AsyncService[Leadership])
             await self._service.ended()
 
     async def __aenter__(self) -> AsyncLeaderLatch:
-        await self.start()
+        if not self.started:
+            await self.start()
         self._is_entered = True
         return self
 
