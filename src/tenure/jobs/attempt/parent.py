@@ -1,0 +1,49 @@
+"""What changes when a run, the *parent*, submits other runs, its *children*.
+
+A parent that is interrupted submits its whole list again, and the ids drop the repeats. That neither repeats nor loses
+a child's work, for three reasons:
+
+1. A child is as old as its parent. If the store has lost a child that has run, its replacement is therefore exposed to
+   that incident. See ``incidents.age_of_child``.
+2. A parent starts again if the store fails over during its attempt, because the children that it has already submitted
+   may be lost. See ``Invocation.check_submissions``.
+3. The cleanup keeps a finished child until its parent has finished too, so its id stays in use. See ``sweep.py``.
+"""
+
+from __future__ import annotations
+
+from tenure.jobs.attempt.invocation import Invocation, current_invocation
+from tenure.jobs.model import incidents, states
+from tenure.jobs.model.records import StoredRun
+from tenure.jobs.storage import JobStorage
+
+
+def _parent(storage: JobStorage) -> Invocation | None:
+    """Return the call that is submitting runs to this storage. A task that it has left behind submits for itself."""
+    invocation = current_invocation.get()
+    if invocation is None or invocation.finished or invocation.storage.backend is not storage.backend:
+        return None
+    return invocation
+
+
+def adopt(storage: JobStorage, child: StoredRun) -> None:
+    """Make a new run a child of the run that is submitting it, if there is one."""
+    if (parent := _parent(storage)) is not None:
+        parent.submissions += 1
+        child.parent = parent.claim.key
+        child.origin.inherited_age = incidents.age_of_child(parent.run, parent.claim.exposure, child)
+        # If an operator has found that the parent did not get this far in a lost period, neither did the child.
+        child.work.checked_until = parent.run.work.checked_until
+
+
+async def check_may_continue(storage: JobStorage) -> None:
+    """End the parent's attempt if it has lost its lease, has timed out or been cancelled, or is shutting down."""
+    if (parent := _parent(storage)) is not None:
+        await parent.claim.is_current(storage)
+        await parent.check_may_continue(storage)
+
+
+def note_progress(storage: JobStorage) -> None:
+    """Give the parent its attempts again, because it has added runs before the backend stopped it."""
+    if (parent := _parent(storage)) is not None:
+        states.progressed(parent.run)
