@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Collection, Sequence
-from datetime import date, datetime
+from datetime import date
 
 from tests.simulation.billing.programs import Program
 from tests.simulation.billing.shop import DAY, HOUR, Invoice, Shop, moment
@@ -17,22 +17,23 @@ from tests.simulation.violation import Violation
 # The default ``late_after``, and time for the work itself.
 LATE_S = 600.0 + 120.0
 RETENTION_S = 7 * DAY
-LOOPS_KEPT = 20
-# The latest loops, and the records of the job and its worker.
-FIXED_RECORDS = LOOPS_KEPT + 14
+MAIL_RETENTION_S = 31 * DAY
+SCHEDULED_RUNS_KEPT = 20
+# The latest scheduled runs, and the records of the two jobs and their workers.
+FIXED_RECORDS = SCHEDULED_RUNS_KEPT + 20
 RECORD_BYTES = 1000
 # Once nothing is wrong any more, the operator gets this many rounds to make the health check green.
 ROUNDS_MAX = 4
 OUTAGES = {"service down", "database down"}
 # The events that can explain each kind of problem. Declines, returns and deployments explain none, and neither do
-# reruns and extra runs by themselves.
+# extra runs by themselves.
 CAUSES = {
     "incident": {"failover"},
     "no_worker": {"workers down"},
     "storage_nearly_full": {"peak"},
-    "failed": {*OUTAGES, "delayed rerun"},
-    "retrying": OUTAGES,
-    "in_doubt": {"service down", "kill", "failover", "backend down", "loop that may replace a lost one"},
+    "failed": {*OUTAGES, "peak"},
+    "retrying": {*OUTAGES, "peak"},
+    "in_doubt": {"service down", "kill", "failover", "backend down"},
     "overdue": {*OUTAGES, "workers down", "failover", "peak"},
     "skipped": {*OUTAGES, "workers down", "failover", "peak", "pause"},
 }
@@ -46,7 +47,6 @@ class Judge:
         causes: the events whose effects may not be over.
         by_hand: the days for which tenure has told the operator to use the shop's own records.
         commanded_at: when the operator last gave a command, after which work gets ``LATE_S`` again.
-        has_rerun: a rerun has been accepted, and may not be over.
     """
 
     def __init__(self, timeline: Timeline, shop: Shop, program: Program) -> None:
@@ -55,14 +55,10 @@ class Judge:
         self._program = program
         nights = ((2 * HOUR - START) % DAY + day * DAY for day in range(-31, 600))
         self.times = [time for time in nights if not program.monthly or moment(time).day == 1]
+        self.retention_s = MAIL_RETENTION_S if program.mails else RETENTION_S
         self.causes: set[str] = set()
         self.by_hand: set[date] = set()
         self.commanded_at = 0.0
-        self.has_rerun = False
-        # The periods from lost writes to the recovery after a later scheduled loop, and the start of the current one.
-        self._suspect: list[tuple[datetime, datetime]] = []
-        self._suspect_since: datetime | None = None
-        self._answered_at = 0.0
         self._caused_at = 0.0
         self._rounds = 0
         self._past_causes: dict[str, float] = {}
@@ -83,15 +79,6 @@ class Judge:
         self.disturbed("failover")
         self.causes.update(cause for cause, until in self._past_causes.items() if until >= restored_to)
 
-    def answered(self, restored_to: float) -> None:
-        self._suspect_since = self._suspect_since or moment(self.last_time(restored_to))
-        self._answered_at = self._timeline.now
-
-    def rerun_requested(self, due: datetime) -> None:
-        """The store cannot tell a needless rerun from one that repeats what a failover has erased."""
-        if self._suspect_since or any(first <= due <= last for first, last in self._suspect):
-            self.disturbed("loop that may replace a lost one")
-
     def wait_for_next_time(self) -> None:
         """The operator has decided to leave the unpaid invoices to the next scheduled time."""
         for invoice in self._shop.outstanding():
@@ -100,16 +87,12 @@ class Judge:
     def overdue(self) -> list[Invoice]:
         shop = self._shop
         before = self._timeline.now - LATE_S
-        # A pause is intended, and tenure cannot know that a query is wrong.
-        if shop.conditions["pause"] or shop.empty_loops or self.commanded_at > before:
+        if shop.conditions["pause"] or self.commanded_at > before:
             return []
         due = [each for each in shop.outstanding() if not each.declined and each.payable_since < self.last_time(before)]
         return [each for each in due if not (self._program.mails and each.id[0] in self.by_hand)]
 
     def check_health(self, kinds: Collection[str]) -> None:
-        if self.has_rerun and self.causes & {"pause", "workers down", "peak"}:
-            # If outcomes expire while it waits, the requested work cannot be done, and that must not be green.
-            self.causes.add("delayed rerun")
         if "in_doubt" in kinds and self._program.whole_life:
             raise Violation("liveness: a charge needs the decision of an operator")
         for kind in kinds:
@@ -125,18 +108,10 @@ class Judge:
     def _forget_causes(self) -> None:
         self._past_causes.update(dict.fromkeys(self.causes, self._timeline.now))
         self.causes.clear()
-        self.has_rerun = False
-        if self._suspect_since and (last := self.last_time(self._timeline.now - LATE_S)) > self._answered_at:
-            self._suspect.append((self._suspect_since, moment(last)))
-            self._suspect_since = None
 
     def _has_recovered(self) -> bool:
-        shop = self._shop
-        last = self.last_time(self._timeline.now - LATE_S)
-        if +shop.conditions or self._timeline.now < max(self._caused_at, self.commanded_at) + LATE_S:
-            return False
-        # Only a loop with items ends the doubt about one that a failover may have lost.
-        return shop.had_items.get(moment(last), False)
+        calm_since = max(self._caused_at, self.commanded_at)
+        return not +self._shop.conditions and self._timeline.now >= calm_since + LATE_S
 
     def operator_acted(self, kinds: Collection[str]) -> None:
         self._rounds = 0 if +self._shop.conditions else self._rounds + 1
@@ -153,15 +128,10 @@ class Judge:
             raise Violation(f"liveness: payments were never recorded\n{unmarked[:3]}")
         if kinds:
             raise Violation(f"health: the year ends with {sorted(kinds)}")
-        allowed = FIXED_RECORDS + self._items_kept()
+        allowed = FIXED_RECORDS + self._children_kept()
         if len(records) > allowed or sum(size for _, size in records) > allowed * RECORD_BYTES:
             raise Violation(f"storage: {len(records)} records are left, and {allowed} would be enough\n{records}")
 
-    def _items_kept(self) -> int:
-        shop = self._shop
-        if self._program.whole_life:
-            loops = [due for due in map(moment, self.times) if due in shop.had_items]
-            oldest = loops[-LOOPS_KEPT] if len(loops) >= LOOPS_KEPT else moment(0)
-            return sum(due >= oldest for due, _ in shop.met)
-        since = self.last_time(self._timeline.now - RETENTION_S - 2 * DAY)
-        return sum(each.charged_at >= since for each in shop.invoices.values())
+    def _children_kept(self) -> int:
+        since = self._timeline.now - self.retention_s - 2 * DAY
+        return sum(at >= since for at in self._shop.listed_at.values())

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from tests.simulation.billing.checks import RETENTION_S
@@ -129,26 +128,12 @@ async def _lose_writes(world: World, lost_s: float) -> None:
         await world.backend_returns(down_s)
 
 
-async def needless_rerun(world: World) -> None:
-    await world.operator.give(world.operator.rerun_any)
-
-
 async def extra_run(world: World) -> None:
     await world.operator.give(world.operator.run_now)
 
 
-async def empty_query(world: World) -> None:
-    loops = world.shop.empty_loops
-    with world.condition("empty query"):
-        await asyncio.sleep(DAY)
-    while loops and not world.shop.conditions["empty query"]:
-        id, due = next(iter(loops.items()))
-        await world.operator.give(partial(world.operator.rerun, id, due))
-        loops.pop(id, None)
-
-
 async def peak(world: World) -> None:
-    """Fill the job's share of a Raft group within a few nights. Any two of those loops would fit."""
+    """Fill the job's share of a Raft group within a few nights."""
     shop = world.shop
     await asyncio.sleep(HOUR)
     with world.condition("peak"):
@@ -173,9 +158,7 @@ EVENTS: dict[Event, int] = {
     deployment: 4,
     kill: 5,
     failover: 5,
-    needless_rerun: 4,
     extra_run: 4,
-    empty_query: 2,
 }
 LIFE_EVENTS: dict[Event, int] = {declined_card: 8, returned_payment: 5, transfer: 6, restore: 2, lost_extra_run: 2}
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-import json
 from collections.abc import Awaitable, Callable, Collection
 from datetime import date, datetime
 from functools import partial
@@ -25,11 +23,12 @@ class Operator:
         self._shop = world.shop
         self._judge = world.judge
         self._jobs = world.coordinator.jobs
-        self._name = world.program.job
+        self._name = world.program.parent
+        self._child = world.program.child
         self._selects_unpaid = not world.program.mails
         self._given: list[tuple[float, Command]] = []
         self._to_repeat: list[Command] = []
-        self._loop_started_at = 0.0
+        self._started_by_hand_at = 0.0
         self._dismissed: set[datetime] = set()
         self._restored_to: float | None = None
 
@@ -46,8 +45,8 @@ class Operator:
     def failed_over(self, restored_to: float) -> None:
         self._restored_to = min(restored_to, self._restored_to or restored_to)
         self._to_repeat += [command for at, command in self._given if at >= restored_to]
-        if self._loop_started_at >= restored_to and not self._world.program.whole_life:
-            # docs/jobs/loops.md: with once_per="item", a lost loop that was started by hand can be repeated.
+        if self._started_by_hand_at >= restored_to and not self._world.program.whole_life:
+            # docs/jobs/restores.md: a lost run that was started by hand leaves no trace, and neither do its children.
             for invoice in self._shop.invoices.values():
                 if invoice.charged_at >= restored_to:
                     invoice.may_repeat = True
@@ -71,7 +70,6 @@ class Operator:
         if (incident := await self._jobs.incident()) is not None:
             assert self._restored_to is not None
             await self._jobs.answer_incident("restored", restored_to=moment(self._restored_to), id=incident.id)
-            self._judge.answered(self._restored_to)
         while self._to_repeat:
             await self.give(self._to_repeat.pop(0))
 
@@ -80,27 +78,24 @@ class Operator:
     async def _retry_failed(self) -> None:
         if self._shop.conditions["service down"] or self._shop.conditions["database down"]:
             return
-        for run in await self._jobs.runs(self._name, state="failed"):
-            try:
-                await self._jobs.retry(self._name, run.id, force=self._selects_unpaid)
-            except tenure.UsageError as refusal:
-                self._refused(refusal, date.fromisoformat(run.id[:10]))
-                await self._jobs.cancel(self._name, run.id)
+        for name in (self._name, self._child):
+            for run in await self._jobs.runs(name, state="failed"):
+                await self._jobs.retry(name, run.id)
 
     async def _resolve_doubts(self) -> None:
-        for run in await self._jobs.runs(self._name, state="in_doubt"):
+        for run in await self._jobs.runs(self._child, state="in_doubt"):
             assert run.doubt is not None
             done = self._took_effect(run)
-            await self._jobs.resolve(self._name, run.id, done=done, token=run.doubt.token)
+            await self._jobs.resolve(self._child, run.id, done=done, token=run.doubt.token)
 
     def _took_effect(self, run: RunState) -> bool:
         assert run.doubt is not None
         if self._selects_unpaid:
             return any(each.payment == run.doubt.key for each in self._shop.invoices.values())
-        day, customer = json.loads(run.id.partition("Z:")[2])
-        return self._shop.invoices[date.fromisoformat(day), customer].payment is not None
+        day, customer = run.id.split(":")
+        return self._shop.invoices[date.fromisoformat(day), int(customer)].payment is not None
 
-    # docs/jobs/reruns.md
+    # docs/jobs/schedules.md
 
     async def _handle_skipped(self) -> None:
         ranges = (await self._jobs.state(self._name)).skipped
@@ -117,35 +112,15 @@ class Operator:
 
     async def _backfill(self, due: datetime) -> None:
         try:
-            await self._jobs.run_now(self._name, due, force=self._selects_unpaid)
+            await self._jobs.run_now(self._name, due)
             self._shop.note("backfill", due)
-            self._loop_started_at = self._world.timeline.now
+            self._started_by_hand_at = self._world.timeline.now
         except tenure.UsageError as refusal:
             self._refused(refusal, due.date())
-
-    async def rerun(self, id: str, due: datetime) -> None:
-        try:
-            await self._rerun(id, due)
-        except tenure.UsageError as refusal:
-            self._refused(refusal, due.date())
-
-    async def rerun_any(self) -> None:
-        if runs := (await self._jobs.state(self._name)).runs:
-            due = self._world.random.choice(runs).due
-            assert due is not None
-            with contextlib.suppress(tenure.UsageError):
-                await self._rerun(f"{due:%Y-%m-%dT%H:%M:%SZ}", due)
-
-    async def _rerun(self, id: str, due: datetime) -> None:
-        await self._jobs.rerun(self._name, id)
-        self._shop.note("rerun", id)
-        self._loop_started_at = self._world.timeline.now
-        self._judge.has_rerun = True
-        self._judge.rerun_requested(due)
 
     async def run_now(self) -> None:
         await self._jobs.run_now(self._name)
-        self._loop_started_at = self._world.timeline.now
+        self._started_by_hand_at = self._world.timeline.now
 
     def _refused(self, refusal: tenure.UsageError, day: date) -> None:
         self._shop.note("refused", refusal)
@@ -166,7 +141,9 @@ class Operator:
                     self._shop.note("sent by hand")
                     self._shop.charge(invoice, "by hand")
 
-    # docs/jobs/schedules.md
-
     async def pause_or_resume(self) -> None:
-        await (self._jobs.pause if self._shop.conditions["pause"] else self._jobs.resume)(self._name)
+        if self._shop.conditions["pause"]:
+            await self._jobs.pause(self._world.random.choice((self._name, self._child)))
+        else:
+            await self._jobs.resume(self._name)
+            await self._jobs.resume(self._child)

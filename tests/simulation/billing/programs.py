@@ -6,10 +6,10 @@ import asyncio
 import builtins
 import contextlib
 import functools
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from datetime import date
 from types import SimpleNamespace as Module
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 from unittest import mock
 
 import tenure
@@ -17,15 +17,12 @@ from tests.docs.markdown import examples
 from tests.simulation.billing.shop import LATENCY_S, Attempt, CardError, RateLimitError, Shop
 from tests.simulation.billing.threads import block_on
 
-# A loop that relies on tenure's records and keys. That is only enough while an invoice is charged once and stays paid.
-ONCE_PER_ITEM = """
+# This relies on tenure's ids and keys. That is only enough while an invoice is charged once and stays paid.
+KEYS_ONLY = """
 import stripe
 import tenure
 from shop.models import Invoice
 from tenure.integrations.django import job
-
-def unpaid(run, after):
-    return Invoice.objects.filter(paid=False, pk__gt=after or 0).order_by("pk").values_list("pk", flat=True)[:10]
 
 def charge(invoice, key):
     try:
@@ -33,7 +30,11 @@ def charge(invoice, key):
     except stripe.CardError as error:
         raise tenure.Cancel(error.code)
 
-@job("billing", cron="0 2 * * *", each=unpaid, once_per="item")
+@job("billing", cron="0 2 * * *")
+def billing(run):
+    bill.submit_many((pk, pk) for pk in Invoice.objects.filter(paid=False).values_list("pk", flat=True).iterator())
+
+@job("bill")
 def bill(run, pk):
     invoice = Invoice.objects.get(pk=pk)
     run.step("charge", lambda key: charge(invoice, key), key_ttl=24 * 3600)
@@ -43,16 +44,17 @@ RECIPE = examples("docs/jobs/billing.md")["jobs"]
 
 
 class Program(NamedTuple):
-    """The source of a job, and what is expected of it.
+    """The source of a scheduled job and the job whose runs it submits, and what is expected of them.
 
     Attributes:
         whole_life: it must cope with declines, transfers, returns and lost columns, and never be in doubt.
         monthly: its nightly schedule is replaced.
-        mails: it has an item for each day and customer, whereas the others select what is unpaid.
+        mails: it has a run for each day and customer, whereas the others select what is unpaid.
     """
 
     source: str
-    job: str = "billing"
+    parent: str = "billing"
+    child: str = "bill"
     whole_life: bool = False
     monthly: bool = False
     mails: bool = False
@@ -61,9 +63,9 @@ class Program(NamedTuple):
 PROGRAMS = {
     "recipe": Program(RECIPE, whole_life=True),
     "recipe-monthly": Program(RECIPE, whole_life=True, monthly=True),
-    "items": Program(ONCE_PER_ITEM),
-    "items-monthly": Program(ONCE_PER_ITEM, monthly=True),
-    "mail": Program(examples("docs/integrations/fastapi.md")["shop"], "statements", mails=True),
+    "keys": Program(KEYS_ONLY),
+    "keys-monthly": Program(KEYS_ONLY, monthly=True),
+    "mail": Program(examples("docs/integrations/fastapi.md")["shop"], "statements", "statement", mails=True),
 }
 
 
@@ -118,12 +120,9 @@ class _QuerySet:
     def filter(self, **conditions: Any) -> _QuerySet:
         return _QuerySet(self._shop, **conditions)
 
-    def order_by(self, column: str) -> _QuerySet:
-        return self
-
-    def values_list(self, column: str, flat: bool) -> list[int]:
-        assert self._conditions["paid"] is False
-        return self._shop.unpaid(self._conditions["pk__gt"])
+    def values_list(self, column: str, flat: bool) -> Module:
+        assert self._conditions == {"paid": False}
+        return Module(iterator=self._shop.unpaid)
 
     def get(self, pk: int) -> Module:
         row = self._shop.read(pk)
@@ -136,15 +135,29 @@ class _QuerySet:
             self._shop.set_column(self._conditions["pk"], column)
 
 
-def _job(shop: Shop, coordinator: tenure.Coordinator, name: str, *, each: Callable[..., Any], **settings: Any) -> Any:
-    return tenure.job(
-        coordinator, name, each=lambda run, after: shop.filtered(run, after, each(run, after)), **settings
-    )
+def _job(shop: Shop, coordinator: tenure.Coordinator, name: str, **settings: Any) -> Any:
+    def decorate(function: Callable[..., object]) -> tenure.jobs.Job:
+        job: Any = tenure.job(coordinator, name, **settings)(function)
+        submit_many = job.submit_many
+        job.submit_many = lambda entries: submit_many(_from_database(shop, entries))
+        return cast("tenure.jobs.Job", job)
+
+    return decorate
 
 
-def load(program: Program, shop: Shop, coordinator: tenure.Coordinator) -> tenure.jobs.Job:
-    """Execute the program, and return its job, which has not been started."""
-    application = mock.Mock(job=functools.partial(_job, shop, coordinator))
+def _from_database(shop: Shop, entries: Iterable[tuple[object, ...]]) -> Iterator[tuple[object, ...]]:
+    """Yield the entries slowly, so that a fault can strike in the middle of the list."""
+    shop.check("database")
+    for entry in entries:
+        shop.listed(entry[0])
+        block_on(asyncio.sleep(LATENCY_S))
+        shop.check("database")
+        yield entry
+
+
+def load(program: Program, shop: Shop, coordinator: tenure.Coordinator) -> dict[str, tenure.jobs.Job]:
+    """Execute the program, and return its jobs by name. They have not been started."""
+    application = mock.Mock(job=functools.partial(_job, shop, coordinator), coordinator=coordinator)
     modules = {
         "tenure.integrations.django": application,
         "tenure.integrations.starlette": Module(Tenure=lambda: application),
@@ -161,5 +174,4 @@ def load(program: Program, shop: Shop, coordinator: tenure.Coordinator) -> tenur
     names: dict[str, Any] = {"__name__": "program", "__builtins__": {**vars(builtins), "__import__": import_module}}
     source = program.source.replace("0 2 * * *", "0 2 1 * *") if program.monthly else program.source
     exec(source, names)
-    (job,) = (each for each in names.values() if isinstance(each, tenure.jobs.Job))
-    return job
+    return {each.name: each for each in names.values() if isinstance(each, tenure.jobs.Job)}

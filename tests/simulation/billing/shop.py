@@ -52,7 +52,7 @@ class Invoice:
         payable_since: the first scheduled time after this must charge it, unless its card is ``declined``.
         payment: the key of the charge or ``TRANSFER``, unless there was none or it was returned.
         read_at: when the program last read the row.
-        may_repeat: a documented limit of ``once_per="item"`` allows a second call.
+        may_repeat: a documented limit for lost runs allows a second call.
     """
 
     id: Any
@@ -73,9 +73,7 @@ class Shop:
     Attributes:
         conditions: how many events currently cause each condition, such as ``"service down"``.
         on_call: called just before and after the service acts, so that a fault can strike there.
-        empty_loops: the ids and times of the loops for which the query has wrongly returned nothing.
-        had_items: by the time of each loop, whether its query last returned anything.
-        met: the time of the loop and the item, for everything that a query has returned.
+        listed_at: when the program last submitted each id.
     """
 
     def __init__(self, timeline: Timeline) -> None:
@@ -88,9 +86,7 @@ class Shop:
         self.conditions: Counter[str] = Counter()
         self.counts: Counter[str] = Counter()
         self.on_call: Callable[[], object] = lambda: None
-        self.met: set[tuple[datetime, object]] = set()
-        self.empty_loops: dict[str, datetime] = {}
-        self.had_items: dict[datetime, bool] = {}
+        self.listed_at: dict[object, float] = {}
 
     def note(self, what: str, detail: object = "") -> None:
         self.counts[what] += 1
@@ -110,19 +106,12 @@ class Shop:
         if self.conditions[f"{part} down"]:
             raise Outage(f"the {part} is down")
 
-    def filtered(self, run: Any, after: object, page: list[Any]) -> list[Any]:
-        """Return what the job's query returns, given its correct result. A loop gets all of its items, or none."""
-        self.check("database")
-        if after is None:
-            if self.conditions["empty query"]:
-                self.empty_loops[run.id] = run.due
-                page = []
-            self.had_items[run.due] = bool(page)
-        self.met.update((run.due, item) for item in page)
-        return page
+    def listed(self, id: object) -> None:
+        self.listed_at[id] = self._timeline.now
+        self.on_call()
 
-    def unpaid(self, above: int) -> list[int]:
-        return [id for id, invoice in self.invoices.items() if not invoice.paid and id > above]
+    def unpaid(self) -> list[int]:
+        return [id for id, invoice in self.invoices.items() if not invoice.paid]
 
     def read(self, id: int) -> Invoice:
         self.check("database")

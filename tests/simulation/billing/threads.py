@@ -60,11 +60,22 @@ async def _sleep(storage: JobStorage, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
 
+class _Event:
+    def __init__(self) -> None:
+        self._event = asyncio.Event()
+        self.set = self._event.set
+
+    def wait(self, limit_s: float) -> bool:
+        block_on(self._event.wait())
+        return True
+
+
 @contextlib.contextmanager
 def simulated_threads() -> Iterator[None]:
     with (
         mock.patch.object(waiters.ThreadWaiter, "wait_for", _wait_for),
         mock.patch.object(waiters, "_blocked_loop_reported", True),
+        mock.patch("tenure.jobs.submission.threading", SimpleNamespace(Event=_Event)),
         mock.patch.object(JobStorage, "sleep", _sleep),
         mock.patch.object(CallLoop, "on_thread", property(lambda loop: loop.thread and getcurrent().parent is None)),
     ):

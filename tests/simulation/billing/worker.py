@@ -13,25 +13,23 @@ from typing import TYPE_CHECKING, Any
 
 import tenure
 from tenure.jobs.attempt import claim
-from tenure.jobs.attempt.runners import Runner, Tasks
+from tenure.jobs.attempt.runners import Runner
 from tenure.jobs.attempt.supervisor import wait_for
 from tenure.jobs.decorators import definition_of
 from tenure.jobs.storage import queues
 from tenure.jobs.worker.inline import InlineWorker
 from tests.simulation.billing.programs import load
-from tests.simulation.billing.shop import DAY, HOUR
+from tests.simulation.billing.shop import DAY
 from tests.simulation.billing.threads import Greenlets
 
 if TYPE_CHECKING:
     from tests.simulation.billing.world import World
 
 RETRY_S = 5.0
-# After this many short sleeps in a row, the worker oversleeps, because a loop can ask for space every 30 s for a week.
-SHORT_SLEEPS_MAX = 12
 
 
 def notified_worker(lease: tenure.aio.Lease, direct: bool, **options: Any) -> claim.Worker:
-    """Return a worker that saves its loops in batches and caches the commands, like that of a started job."""
+    """Return a worker that caches the commands, like that of a started job."""
     return claim.Worker(lease, controls_age_s=15.0, **options)
 
 
@@ -40,9 +38,14 @@ class Worker:
 
     def __init__(self, world: World) -> None:
         self.process, self._coordinator = world.connect("worker")
-        self._job = definition_of(load(world.program, world.shop, self._coordinator))
+        program = world.program
+        jobs = load(program, world.shop, self._coordinator)
+        # With two runs in progress, two nights can work on one invoice at the same time.
+        self._jobs = [definition_of(jobs[name]) for name in (program.parent, program.child, program.child)]
+        self._storage = self._jobs[0].io
+        self._is_stopping = False
         self._woken = asyncio.Event()
-        self._inline: InlineWorker | None = None
+        self._inline: list[InlineWorker] = []
         self._judge = world.judge
         self._must_join = self._must_sweep = True
         self.is_idle = False
@@ -51,7 +54,7 @@ class Worker:
     def wake(self) -> None:
         self.is_idle = False
         self._must_sweep = True
-        self._job.io.shared.changes += 1
+        self._storage.shared.changes += 1
         self.process.call_soon(self._woken.set)
 
     def reconnect(self) -> None:
@@ -59,13 +62,14 @@ class Worker:
         self.wake()
 
     def shut_down(self) -> None:
-        self._job.local.stopping.set()
+        self._is_stopping = True
+        for job in self._jobs:
+            job.local.stopping.set()
         self.wake()
 
     async def _serve(self) -> None:
-        runner = (Greenlets if self._job.storage.blocks else Tasks)("job", contextvars.Context())
-        short_sleeps = 0
-        while not self._job.local.stopping.is_set():
+        runner = Greenlets("job", contextvars.Context())
+        while not self._is_stopping:
             try:
                 sleep_s = await self._work(runner) - self.process.wall()
             except tenure.CoordinationError:
@@ -73,27 +77,42 @@ class Worker:
                 await asyncio.sleep(RETRY_S)
                 continue
             sleep_s = min(sleep_s, 7 * DAY)
-            short_sleeps = short_sleeps + 1 if sleep_s < HOUR else 0
             self.is_idle = not self._woken.is_set()
-            await wait_for(self._woken, HOUR if short_sleeps > SHORT_SLEEPS_MAX else max(sleep_s, 0.01))
+            await wait_for(self._woken, max(sleep_s, 0.01))
             self.is_idle = False
         self.process.kill()
 
     async def _work(self, runner: Runner) -> float:
-        if self._must_join or self._inline is None:
+        if self._must_join:
             self._must_join = False
-            if self._inline is not None:
-                self._inline.stop()
+            for worker in self._inline:
+                worker.stop()
             await expire_workers(self._coordinator.aio)
-            storage = self._job.io
+            storage = self._storage
             storage.doubt_writes()
             for entry in await storage.index_page(queues.WORKERS, ("", 0, ""), 100):
                 await storage.discard(entry.key, entry.record.version)
-            self._inline = InlineWorker(self._job)
+            self._inline = [InlineWorker(job) for job in self._jobs]
         # To save time in calm weeks, the cleanup waits for the next command or health check.
-        self._inline._sweep_at = 0.0 if self._must_sweep or self._judge.causes else math.inf
+        for worker in self._inline:
+            worker._sweep_at = 0.0 if self._must_sweep or self._judge.causes else math.inf
         self._must_sweep = False
-        return await self._inline._work(runner)
+        parent, *children = self._inline
+        attempts = parent.attempts
+        due = await _work_together(self._inline, runner)
+        if parent.attempts > attempts:
+            due[1:] = await _work_together(children, runner)
+        return min(due)
+
+
+async def _work_together(workers: list[InlineWorker], runner: Runner) -> list[float]:
+    """Return when each worker has work again. If one of them raises, the others still finish first."""
+    due = []
+    for outcome in await asyncio.gather(*(each._work(runner) for each in workers), return_exceptions=True):
+        if isinstance(outcome, BaseException):
+            raise outcome
+        due.append(outcome)
+    return due
 
 
 async def expire_workers(coordinator: tenure.aio.Coordinator) -> None:

@@ -31,6 +31,7 @@ MONTHLY_CUSTOMERS = 11
 STEPS_MAX = 1_000_000
 PATCHES = {
     "tenure.jobs.worker.inline.Worker": notified_worker,
+    "tenure.jobs.submission.ENTRIES_PER_BATCH": 2,
     # A tiny Raft group.
     "tenure.cluster.client.rows.RECORDS_MAX": events.RAFT_RECORDS,
     "tenure.jobs.storage.job_storage.NOTIFY_KEYS": 2,
@@ -163,7 +164,7 @@ class World:
             await task
         await self._sleep_until(self._days * DAY - RETENTION_S)
         await self._sleep_until(self.judge.next_time(self.timeline.now + DAY))
-        await self._sleep_until(self.judge.next_time(self.timeline.now + RETENTION_S + 3 * DAY) + 2.4 * DAY)
+        await self._sleep_until(self.judge.next_time(self.timeline.now + self.judge.retention_s + 3 * DAY) + 2.4 * DAY)
         kinds = await self._problems()
         records = [(key, len(record.value)) async for key, record in self.coordinator.records.list("")]
         self.judge.check_end(kinds, records)
