@@ -76,7 +76,7 @@ class TracingListener(ElectionListener, JobObserver):
         return headers.get("traceparent")
 
     def around_call(self, call: JobCall) -> AbstractContextManager[object]:
-        fields = {"job": call.job, "run_id": call.run_id, "item": call.item, "attempt": call.attempt, "step": call.step}
+        fields = {"job": call.job, "run_id": call.run_id, "attempt": call.attempt, "step": call.step}
         attributes = {f"tenure.{name}": value for name, value in fields.items() if isinstance(value, (str, int))}
         if call.kind == "step":
             span = self._tracer.start_span(f"step {call.step}", attributes=attributes)

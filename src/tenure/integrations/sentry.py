@@ -25,8 +25,7 @@ class TenureIntegration(Integration):
     """Reports the exception of each failed attempt to Sentry.
 
     Enable it with ``sentry_sdk.init(integrations=[TenureIntegration()])``. Events are tagged with ``tenure.job``,
-    ``tenure.run_id``, ``tenure.attempt`` and ``tenure.state``, and where applicable with ``tenure.item`` and
-    ``tenure.step``.
+    ``tenure.run_id``, ``tenure.attempt`` and ``tenure.state``, and where applicable with ``tenure.step``.
     """
 
     identifier = "tenure"
@@ -97,7 +96,7 @@ def _isolated(call: JobCall) -> Iterator[Scope]:
         scope.clear_breadcrumbs()
         scope.set_new_propagation_context()
         sentry_sdk.get_current_scope().set_transaction_name(call.job, source="task")
-        _set_tags(scope, job=call.job, run_id=call.run_id, item=call.item, attempt=call.attempt, step=None)
+        _set_tags(scope, job=call.job, run_id=call.run_id, attempt=call.attempt, step=None)
         yield scope
 
 

@@ -34,10 +34,10 @@ __all__ = [
 
 log = logs.Logger(__name__)
 
-CallKind = Literal["attempt", "step", "each", "on_error"]
+CallKind = Literal["attempt", "step", "on_error"]
 CallOutcome = Literal["done", "failed", "timeout", "in_doubt", "postponed", "cancelled", "interrupted"]
 
-LOG_FIELDS: Final = ("tenure_job", "tenure_run_id", "tenure_item", "tenure_attempt", "tenure_step")
+LOG_FIELDS: Final = ("tenure_job", "tenure_run_id", "tenure_attempt", "tenure_step")
 # This field marks log records about failures that were also reported to observers, so that an integration such as
 # Sentry does not report them twice.
 FAILURE_FIELD: Final = "tenure_failure"
@@ -51,11 +51,9 @@ class JobCall:
     All events for a call receive the same object, so you can use it as a key in a ``WeakKeyDictionary``.
 
     Attributes:
-        kind: ``"attempt"`` for the job's function (called once per item in a loop), ``"step"``, ``"each"`` or
-            ``"on_error"``.
+        kind: ``"attempt"`` for the job's function, ``"step"`` or ``"on_error"``.
         job: the name of the job or schedule.
         run_id, attempt: the values of ``run.id`` and ``run.attempt``.
-        item: the loop item as a string, or None outside a loop.
         step: the name of the step, or None if the call is not a step.
         traceparent: the W3C trace context in which the run was submitted, if an observer supplied one.
     """
@@ -63,7 +61,6 @@ class JobCall:
     kind: CallKind
     job: str
     run_id: str
-    item: str | None
     attempt: int
     step: str | None = None
     traceparent: str | None = None
@@ -154,7 +151,7 @@ class GuardedObserver:
         except KeyboardInterrupt:
             raise
         except BaseException:
-            # Log only once per method, or a broken observer would log a traceback for every item of a loop.
+            # Log only once per method, or a broken observer would log a traceback for every run.
             if method not in self._logged:
                 self._logged.add(method)
                 name = type(self.observer).__name__
@@ -210,16 +207,15 @@ def log_fields(call: JobCall | None = None) -> dict[str, object]:
     """Return the ``extra`` fields for a log record about ``call``, which defaults to the current call."""
     if (call := call or current_call.get()) is None:
         return {}
-    values = (call.job, call.run_id, call.item, call.attempt, call.step)
+    values = (call.job, call.run_id, call.attempt, call.step)
     return {name: value for name, value in zip(LOG_FIELDS, values, strict=True) if value is not None}
 
 
 class JobLogFilter(logging.Filter):
     """A logging filter that adds the current job run to every log record.
 
-    It sets the attributes ``tenure_job``, ``tenure_run_id``, ``tenure_item``, ``tenure_attempt`` and ``tenure_step``,
-    and never drops a record. Attach it to a handler, because a logger's filters do not apply to records from its child
-    loggers.
+    It sets the attributes ``tenure_job``, ``tenure_run_id``, ``tenure_attempt`` and ``tenure_step``, and never drops a
+    record. Attach it to a handler, because a logger's filters do not apply to records from its child loggers.
 
     Args:
         missing: the value for fields that do not apply, for example outside a run.

@@ -31,7 +31,7 @@ COUNTERS: Final[dict[str, tuple[tuple[str, ...], str]]] = {
     "listener_errors": (("name",), "Exceptions raised by listeners."),
     "job_attempts": (
         ("job_name", "result"),
-        "Finished calls of a job's function, by result. A loop makes one call for each item.",
+        "Finished calls of a job's function, by result.",
     ),
     "job_steps": (("job_name", "step", "result"), "Finished steps, by result, excluding those that were already done."),
     "job_errors": (("job_name", "state"), "Failed attempts, by the run's new state: waiting, failed, in_doubt."),

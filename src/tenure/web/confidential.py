@@ -1,7 +1,7 @@
 """Keeps the arguments and step results of runs from everyone but admins.
 
-The views wrap these values in ``Confidential``, which only ``dumps`` can turn into text. Ids and the items of loops
-identify runs, also in problems and lease names, so they are not confidential.
+The views wrap these values in ``Confidential``, which only ``dumps`` can turn into text. The ids of runs also
+appear in problems and lease names, so they are not confidential.
 """
 
 from __future__ import annotations

@@ -1,5 +1,5 @@
 "use strict";
-// The search for runs and items. It reads from the backend, so it is loaded on request instead of being polled.
+// The search for runs. It reads from the backend, so it is loaded on request instead of being polled.
 const RUN_FILTERS = {
   "": "All",
   in_doubt: "In doubt",
@@ -14,13 +14,12 @@ const RUN_FILTERS = {
 // `pages` has the `after` of each page up to the current one.
 const finder = { state: "", filters: null, pages: [""], query: null, answer: null };
 
-async function findRuns(name, loop) {
+async function findRuns(name) {
   const isNew = app.place !== route().slice(0, 3).join("/");
   if (isNew) finder.state = "";
   const filters = String(
     new URLSearchParams({
       name,
-      loop,
       state: finder.state,
       prefix: isNew ? "" : get("run-search")?.value.trim() ?? "",
     }),
@@ -39,7 +38,7 @@ function foundRow(run, named) {
     "tr",
     { "data-key": `${run.job} ${run.id}` },
     h("td", id, named && h("small", run.job)),
-    h("td", badge(run.state === "done" && given(run.items) ? ["Finished", "calm", "check"] : badgeFor(run.state))),
+    h("td", badge(badgeFor(run.state))),
     h("td", run.state === "scheduled" ? "–" : relative(run.began ?? run.created)),
     h("td", duration(took(run))),
     h("td", run.node_id || "–"),
@@ -47,15 +46,13 @@ function foundRow(run, named) {
       "td",
       run.error
         ? h("code.error", { title: run.error }, run.error)
-        : given(run.items)
-        ? h("a", { href: link("runs", run.job, run.id) }, itemsText(run))
         : h("span.soft", { title: run.not_kept }, run.not_kept && "Details not kept"),
     ),
   );
 }
 
-async function runsTab(name = "", loop = "") {
-  const { runs, next, complete, remark } = await findRuns(name, loop);
+async function runsTab(name = "") {
+  const { runs, next, complete } = await findRuns(name);
   const change = (work) => () => {
     work();
     pollIn(0);
@@ -76,12 +73,12 @@ async function runsTab(name = "", loop = "") {
         { id: "runs-title" },
         h(
           "div",
-          h("h1", loop ? `Items of ${loop}` : `Runs of ${name || "all jobs"}`),
+          h("h1", `Runs of ${name || "all jobs"}`),
           h("p.soft", "Open and finished, as far as the backend keeps them"),
         ),
         h(
           "div.actions",
-          searchField("run-search", loop ? "Start of an item" : "Start of a run's id or of an item"),
+          searchField("run-search", "Start of a run's id"),
           button(
             "Refresh",
             change(() => {
@@ -91,7 +88,6 @@ async function runsTab(name = "", loop = "") {
         ),
       ),
       h("div.filters", { id: "run-filters", role: "group", "aria-label": "Show" }, filters),
-      remark && h("p.card.padded", { id: "remark" }, sentence(remark)),
       h(
         "div.card.runs",
         { id: "run-list" },

@@ -5,7 +5,6 @@ const BADGES = {
   failed: ["Failed", "bad", "cross"],
   no_worker: ["No worker", "bad", "alert"],
   overdue: ["Overdue", "bad", "clock"],
-  storage_nearly_full: ["Storage nearly full", "bad", "alert"],
   in_doubt: ["In doubt", "warn", "question"],
   duplicate: ["Duplicate?", "warn", "alert"],
   too_long: ["Too long", "warn", "clock"],
@@ -40,48 +39,12 @@ const isOpen = (run) => !given(run.ended);
 const openStep = (run) => run.steps.find((step) => step.key);
 const took = (run) => (given(run.began) && given(run.ended) ? run.ended - run.began : run.running_for);
 
-const ITEM_OUTCOMES = {
-  done: "done",
-  skipped: "skipped",
-  running: "running",
-  retrying: "retrying",
-  failed: "failed",
-  in_doubt: "in doubt",
-  cancelled: "cancelled",
-  unknown: "unknown",
-};
-const ITEM_BADGES = {
-  failed: ["Items failed", "bad", "cross"],
-  in_doubt: ["Items in doubt", "warn", "question"],
-  retrying: ["Items retrying", "warn", "clock"],
-};
-
-// A loop is done once it has started every item, so its badge shows the most urgent of those that are still open.
-function runBadge({ state, item_counts: counts }) {
-  const worst = state === "done" && Object.keys(ITEM_BADGES).find((outcome) => counts?.[outcome] > 0);
-  return worst ? ITEM_BADGES[worst] : badgeFor(state);
-}
-
-function itemsText({ items, item_counts: counts }) {
-  const parts = Object.entries(ITEM_OUTCOMES).filter(([outcome]) => counts?.[outcome] > 0).map(([outcome, word]) =>
-    `${number(counts[outcome])} ${word}`
-  );
-  return parts.length ? parts.join(", ") : plural(items, "item");
-}
-
 // Admin commands.
 
 const RETRY_MESSAGE = "The run is retried now, and its attempt count is reset. " +
   "Completed steps are not repeated, but code outside a step runs again.";
-const CANCEL_MESSAGE = "The run's remaining work is abandoned, and only a loop's item can be retried afterwards. " +
-  "Completed steps are not undone. " +
-  "A loop's items that are waiting for a retry or for you are not cancelled.";
-const EXTRA_RUN = {
-  item: "It skips the items that earlier runs have processed.",
-  run: "It repeats the side effects of every item. " +
-    "To process only the items that a run missed, open that run and choose Rerun instead.",
-  none: "It repeats all side effects. To finish a failed run or make up a skipped time, use Retry or Make up instead.",
-};
+const CANCEL_MESSAGE = "The run's remaining work is abandoned, and it cannot be retried afterwards. " +
+  "Completed steps are not undone, and the runs that it has submitted are not cancelled.";
 
 function jobCommand(question, body, done) {
   return () =>
@@ -94,7 +57,7 @@ function jobCommand(question, body, done) {
 function jobActions(job) {
   const { name } = job;
   const begun = job.kind === "job"
-    ? "Submitted runs wait, and a loop stops after its current item."
+    ? "Submitted runs wait, and those that have already started continue."
     : "A run that has already started continues.";
   const pause = {
     title: `Pause ${name}?`,
@@ -110,10 +73,10 @@ function jobActions(job) {
   const now = {
     title: `Run ${name} now?`,
     confirmLabel: "Start run",
-    danger: job.once_per !== "item",
-    message: `This starts an extra run, even if the job is paused. ${
-      EXTRA_RUN[job.once_per ?? "none"]
-    } It waits for any run in progress to finish, and for a worker to be available.`,
+    danger: true,
+    message: "This starts an extra run, even if the job is paused. It repeats all side effects. " +
+      "To finish a failed run or make up a skipped time, use Retry or Make up instead. " +
+      "It waits for any run in progress to finish, and for a worker to be available.",
   };
   return app.admin && [
     given(job.written) &&
@@ -199,44 +162,8 @@ function resolveActions(job, run) {
   ];
 }
 
-function rerunAction({ name }, { id }) {
-  const question = {
-    title: `Rerun ${id}?`,
-    confirmLabel: "Process missing items",
-    message: "The loop reads its items again, and processes only those that have no outcome. " +
-      "Nothing is repeated, and failed items are not retried.",
-  };
-  return button(
-    "Rerun",
-    jobCommand(question, { command: "rerun", name, id }, `Run ${id} will process the items that it missed.`),
-  );
-}
-
-function finishedItemAction({ name }, { id, command }) {
-  const retry = { title: `Retry run ${id}?`, confirmLabel: "Retry run", message: RETRY_MESSAGE };
-  return button("Retry", jobCommand(retry, { command, name, id }, `Run ${id} will be retried.`));
-}
-
-function skipAction({ name }, { id }) {
-  const question = {
-    title: `Make loops skip ${id}?`,
-    confirmLabel: "Skip from now on",
-    danger: true,
-    message: "No loop resumes this item until you retry it.",
-  };
-  return button("Skip item", jobCommand(question, { command: "cancel", name, id }, `Loops skip ${id}.`));
-}
-
 function runActions(job, run, all) {
-  if (!app.admin) return [];
-  if (!isOpen(run)) {
-    return [
-      all && given(run.items) && rerunAction(job, run),
-      run.command && finishedItemAction(job, run),
-      all && run.released && skipAction(job, run),
-      run.command === "retry" && openStep(run) && resolveActions(job, run),
-    ];
-  }
+  if (!app.admin || !isOpen(run)) return [];
   const body = { name: job.name, id: run.id };
   const stranded = run.state === "ready" && given(job.version) && run.version > job.version;
   const version = stranded ? ` The run moves from version ${run.version} to version ${job.version} of the job.` : "";
@@ -244,7 +171,7 @@ function runActions(job, run, all) {
   const retried = () => ({ ...body, command: "retry", version: stranded ? job.version : null });
   const cancel = {
     title: `Cancel run ${run.id}?`,
-    confirmLabel: run.parent ? "Cancel item" : "Cancel permanently",
+    confirmLabel: "Cancel permanently",
     danger: true,
     message: CANCEL_MESSAGE,
   };
@@ -299,7 +226,7 @@ function jobProblemActions({ job, kind, run, affected }, named) {
 // Inline charts. The newest run is on the right.
 
 const runTitle = (run) =>
-  `${runBadge(run)[0]} · ${date(run.began)}${given(run.took) ? ` · ${duration(run.took)}` : ""}`;
+  `${badgeFor(run.state)[0]} · ${date(run.began)}${given(run.took) ? ` · ${duration(run.took)}` : ""}`;
 
 function strip(job) {
   const bad = job.recent.filter((run) => badgeFor(run.state)[1] === "bad").length;
@@ -340,7 +267,7 @@ function durations(job) {
   const most = Math.max(...job.history.map((run) => took(run) || 0), 0.001);
   const bars = job.history.map((run, place) => {
     const height = Math.max(4, (100 * (took(run) || 0)) / most);
-    const tone = runBadge(run)[1];
+    const tone = badgeFor(run.state)[1];
     const bar = h(`rect.${tone}`, {
       x: `${(SLOTS - 1 - place) * 5 + 0.9}%`,
       width: "3.2%",
@@ -361,30 +288,14 @@ function durations(job) {
   );
 }
 
-// The number of items in a loop is not known in advance, so progress is estimated from earlier runs.
-function estimate(job, run) {
-  if (given(run.items)) {
-    if (job.usual_items > run.items) {
-      const text = `${number(run.items)} of about ${plural(job.usual_items, "item")}`;
-      return { text, share: run.items / job.usual_items };
-    }
-    return { text: plural(run.items, "item") };
-  }
-  const step = openStep(run);
-  const text = step ? `step “${step.name}”` : `for ${duration(run.running_for)}`;
-  // The usual duration is that of a whole loop, and says nothing about one of its items.
-  return { text, share: !run.parent && job.usual >= 2 && run.running_for / job.usual };
-}
-
+// Progress is estimated from the duration of earlier runs.
 function progress(job, run) {
-  const { text, share } = estimate(job, run);
+  const step = openStep(run);
+  const share = job.usual >= 2 && run.running_for / job.usual;
   return h(
     "div.progress",
-    h("span", text),
+    h("span", step ? `step “${step.name}”` : `for ${duration(run.running_for)}`),
     h("progress", { value: share > 0 && share < 1 && share, "aria-label": "Estimated progress" }),
-    run.item_counts
-      ? h("small", itemsText(run))
-      : run.in_progress > 1 && h("small", `${number(run.in_progress)} in progress`),
   );
 }
 
@@ -400,7 +311,6 @@ function jobsSummary({ statuses, age, at }) {
     overdue: "overdue",
     in_doubt: "in doubt",
     duplicate: "with a possible duplicate",
-    storage_nearly_full: "short of space",
     skipped: "with a skipped time",
     too_long: "taking too long",
     retrying: "failing repeatedly",
@@ -458,7 +368,7 @@ function nextRun(job) {
 function jobRow(job) {
   const run = job.running;
   const [last] = job.recent;
-  const more = run ? job.counts.running - 1 - run.in_progress : 0;
+  const more = run ? job.counts.running - 1 : 0;
   const others = more > 0 ? ` and ${more} more` : "";
   return h(
     "tr",
@@ -542,7 +452,7 @@ function runRow(job, run) {
     "tr",
     { "data-key": run.id },
     h("td", h("a.name", { href: link("jobs", job.name, run.id), title: run.id }, run.id)),
-    h("td", badge(runBadge(run))),
+    h("td", badge(badgeFor(run.state))),
     h("td", run.state === "scheduled" ? "–" : relative(run.began ?? run.created)),
     h("td", duration(took(run))),
     h("td", run.node_id || "–"),
@@ -552,9 +462,8 @@ function runRow(job, run) {
         ? progress(job, run)
         : run.error
         ? h("code.error", { title: run.error }, run.error)
-        : run.state === "scheduled"
-        ? h("span", "Due ", relative(run.wake_at), h("span.soft", ` · ${date(run.wake_at)}`))
-        : h("span.soft", given(run.items) && itemsText(run)),
+        : run.state === "scheduled" &&
+          h("span", "Due ", relative(run.wake_at), h("span.soft", ` · ${date(run.wake_at)}`)),
     ),
   );
 }
@@ -615,7 +524,7 @@ function runSheet(job, run) {
   return [
     h("p.soft", job.name),
     h("h2", { id: "details-title" }, run.id),
-    h("div.bar", badge(runBadge(run)), h("div.actions", runActions(job, run, true))),
+    h("div.bar", badge(badgeFor(run.state)), h("div.actions", runActions(job, run, true))),
     run.error && h(`code.error.whole.${badgeFor(run.state)[1]}`, { id: "run-error" }, run.error),
     run.state === "cancelled" && openStep(run) &&
     h(
@@ -637,10 +546,6 @@ function runSheet(job, run) {
         given(run.wake_at) && [relative(run.wake_at), h("small", date(run.wake_at))],
       ],
       ["Version", run.version],
-      ["Item", run.item],
-      ["Items", given(run.items) && h("a", { href: link("runs", job.name, run.id) }, itemsText(run))],
-      ["Loop", run.parent && h("a", { href: link("jobs", job.name, run.parent) }, run.parent)],
-      ["Resumes", run.released && "If a loop meets it again"],
     ]),
     run.not_kept && h("p.soft", { id: "not-kept" }, run.not_kept),
     run.args.length > 0 &&
@@ -766,9 +671,7 @@ async function jobTab(name, id) {
   const run = job.run ?? job.history.find((each) => each.id === id);
   const opened = Object.values(job.counts).reduce((sum, count) => sum + count, 0);
   const ended = job.history.filter((each) => !isOpen(each));
-  const good = job.history.find((each) =>
-    ["done", "sent"].includes(each.state) && runBadge(each) === badgeFor(each.state)
-  );
+  const good = job.history.find((each) => ["done", "sent"].includes(each.state));
   const main = [
     back,
     h(

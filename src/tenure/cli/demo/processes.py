@@ -18,7 +18,8 @@ from tenure.stores import lookup
 
 TIMEOUT_S = 10.0
 ELECTION = "consumer"
-JOB = "billing"
+PARENT_JOB = "billing"
+JOB = "bill"
 RUN = "this-month"
 LEASE_S = 3.0
 REPLACE_AFTER_S = 4.0
@@ -30,6 +31,7 @@ class DemoEnvironment:
     """The processes and temporary files of one demo. Nothing is started until ``open`` is called.
 
     Args:
+        kill_after: the number of charges after which the leader is killed.
         url: the URL of the user's store, or None to let the workers form a managed group.
         web: whether to also serve the dashboard.
 
@@ -39,11 +41,11 @@ class DemoEnvironment:
         nodes: maps each Raft node's address to the label of its worker. Empty when a store is used.
     """
 
-    def __init__(self, customers: int, withheld: int, url: str | None, web: bool) -> None:
+    def __init__(self, customers: int, kill_after: int, url: str | None, web: bool) -> None:
         self._url = url and _in_new_namespace(url)
         self.store = lookup.find(self._url) if self._url else None
         self.customers = customers
-        self._withheld = withheld
+        self._kill_after = kill_after
         self._web = web
         *ports, self.page_port = free_ports(WORKERS + 1)
         labels = [f"worker-{rank}" for rank in range(1, WORKERS + 1)]
@@ -61,7 +63,7 @@ class DemoEnvironment:
             undo.callback(stores.remove, self.store, TIMEOUT_S)
         self._directory = Path(tempfile.mkdtemp(prefix="tenure-demo-"))
         undo.callback(shutil.rmtree, self._directory, ignore_errors=True)
-        self.service = undo.enter_context(closing(PaymentService(self._withheld)))
+        self.service = undo.enter_context(closing(PaymentService("worker-1", self._kill_after)))
         for rank, (label, address) in enumerate(self._addresses.items(), 1):
             # The first three workers form the group without the fourth, so that the best-ranked one is a voter.
             discover = list(self.nodes)[: max(rank, VOTERS)]

@@ -48,32 +48,39 @@ class PaymentService(ThreadingHTTPServer):
     """An HTTP server that listens on a free port and accepts charges until ``close`` is called.
 
     Args:
-        withheld: the customer for whom the first response is withheld, although the charge succeeds. The demo kills the
-            worker while it is waiting for that response.
+        victim: the worker from which one response is withheld, although the charge succeeds. The demo kills it while it
+            is waiting for that response.
+        after: how many requests are answered before that.
     """
 
-    def __init__(self, withheld: int) -> None:
+    def __init__(self, victim: str, after: int) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
         self.calls: list[ChargeRequest] = []
         self.withheld_call: ChargeRequest | None = None
-        self._withheld = withheld
+        self._victim = victim
+        self._after = after
+        self._withholding = threading.Event()
         self._closed = threading.Event()
         DaemonThread("tenure-demo-service", self.serve_forever, 0.05).start()
 
     def charge(self, call: ChargeRequest) -> None:
         self.calls.append(call)
-        if call.customer == self._withheld and self.withheld_call is None:
-            self.withheld_call = call
-            self._closed.wait()
-        else:
-            # Simulate the latency of a real service.
-            time.sleep(CHARGE_S)
+        if len(self.calls) > self._after:
+            if call.worker == self._victim and self.withheld_call is None:
+                self.withheld_call = call
+                self._withholding.set()
+                self._closed.wait()
+            # The other workers must not finish all the work before the victim has made its call.
+            self._withholding.wait()
+        # Simulate the latency of a real service.
+        time.sleep(CHARGE_S)
 
     def handle_error(self, request: object, client_address: object) -> None:
         """Ignore errors, because a killed worker resets its connection. Other errors show up in the final count."""
 
     def close(self) -> None:
         self._closed.set()
+        self._withholding.set()
         self.shutdown()
         self.server_close()
 

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 from tenure._options import JSON, LOG_FORMAT, Option, Parser, count, log_level
 from tenure.cli.demo import service
-from tenure.cli.demo.processes import ELECTION, JOB, LEASE_S, REPLACE_AFTER_S, RUN, VOTERS, DemoEnvironment
+from tenure.cli.demo.processes import ELECTION, JOB, LEASE_S, PARENT_JOB, REPLACE_AFTER_S, RUN, VOTERS, DemoEnvironment
 from tenure.cli.output import emit_json
 from tenure.runtime.env import boot_clock
 from tenure.runtime.errors import CoordinationError, Indeterminate, Unavailable
@@ -42,6 +42,8 @@ examples:
 _POLL_S = 0.02
 _STALL_TIMEOUT_S = 60.0
 _BAR = 30
+# This is more runs than the other workers claim at once, so the leader is certain to get one.
+_LEFT_AT_KILL_MIN = 20
 
 
 def declare(parser: Parser) -> None:
@@ -69,7 +71,8 @@ def declare(parser: Parser) -> None:
 
 
 def execute(args: argparse.Namespace) -> int:
-    environment = DemoEnvironment(args.customers, args.customers * 2 // 3, args.connect, args.web)
+    kill_after = max(0, args.customers - _LEFT_AT_KILL_MIN) * 2 // 3
+    environment = DemoEnvironment(args.customers, kill_after, args.connect, args.web)
     if args.web:
         # Import this now, so that a missing extra is reported before any process starts.
         import tenure.web.server  # noqa: F401
@@ -153,10 +156,11 @@ class DemoStory:
             environment.page.start()
             self._until(self._dashboard_is_up, "the dashboard did not start")
             self._print_dashboard_url()
-        first = self._until(lambda: self._calls[:1], "no worker started the job")[0]
-        say(f"The job {JOB!r} is charging {environment.customers} customers. It runs in {first.worker}.")
+        self._until(lambda: self._calls, "no worker started the job")
+        customers = environment.customers
+        say(f"The job {PARENT_JOB!r} submits a run for each of {customers} customers. All workers share them.")
         self._kill_worker()
-        self._until(lambda: environment.coordinator.jobs.run(JOB, RUN).state == "done", "the job did not finish")
+        self._until(self._is_finished, "the runs did not finish")
         return self._summary()
 
     def keep_running(self) -> None:
@@ -196,6 +200,12 @@ class DemoStory:
             self._takeover_ms[what] = round((boot_clock() - killed_at) * 1000)
             report.say(text)
 
+    def _is_finished(self) -> bool:
+        jobs = self._environment.coordinator.jobs
+        if jobs.run(PARENT_JOB, RUN).state != "done" or jobs.find(JOB, state="ready", limit=1).runs:
+            return False
+        return not list(jobs.runs(JOB))
+
     def _best_leader(self) -> str | None:
         """Return the best-ranked living worker, if it is the leader."""
         best = next(iter(self._environment.workers))
@@ -213,7 +223,7 @@ class DemoStory:
         if call is None:
             return None
         key = "the same" if call.key == interrupted.key else "another"
-        return f"{call.worker} resumes the job at customer {call.customer}, with {key} idempotency key."
+        return f"{call.worker} resumes the run for customer {call.customer}, with {key} idempotency key."
 
     def _members(self) -> tuple[list[str], list[str]] | None:
         """Return the voters and the spares, if all voters are alive and every other worker is a spare."""
@@ -249,14 +259,14 @@ class DemoStory:
             if boot_clock() > max([began, *(call.at for call in self._calls[-1:])]) + _STALL_TIMEOUT_S:
                 raise CoordinationError(problem, "see the logs above; if the machine is busy, try again")
             if self._calls:
-                self._report.progress(self._calls[-1].customer, self._environment.customers)
+                self._report.progress(len({call.customer for call in self._calls}), self._environment.customers)
             # Poll, because the child processes do not send notifications.
             time.sleep(_POLL_S)
 
     def _summary(self) -> dict[str, Any]:
         customers = self._environment.customers
         counted = service.count(self._calls, customers)
-        self._report.say("The job is done. The payment service reports:", strong=True)
+        self._report.say("All runs are done. The payment service reports:", strong=True)
         self._report.note(f"charged once:  {counted.once} of {customers} customers")
         self._report.note(f"charged twice: {counted.twice}")
         self._report.note(f"missed:        {counted.missed}")

@@ -1,4 +1,4 @@
-"""A demo worker, written like an ordinary application: a ranked leader and a job, in a managed group or on a store."""
+"""A demo worker, written like an ordinary application: a ranked leader and two jobs, in a Raft group or on a store."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from http.client import HTTPConnection
 
 import tenure
 from tenure.cli.child_process import exit_with_parent
-from tenure.cli.demo.processes import ELECTION, JOB, LEASE_S, REPLACE_AFTER_S, RUN
+from tenure.cli.demo.processes import ELECTION, JOB, LEASE_S, PARENT_JOB, REPLACE_AFTER_S, RUN
 from tenure.jobs import Run
 from tenure.strategic import RankedStrategy
 
@@ -76,24 +76,25 @@ def main() -> None:
     def lead() -> None:
         has_led.set()
 
-    def customers(run: Run, after: int | None) -> range:
-        return range((after or 0) + 1, given["customers"] + 1)[:100]
-
     # The demo bills one period, which is named by the id of its only run. For invoices that stay open until they
     # are paid, see docs/jobs/billing.md.
-    @tenure.job(coordinator, JOB, each=customers, once_per="run", lease_time=LEASE_S)
+    @tenure.job(coordinator, PARENT_JOB, lease_time=LEASE_S)
+    def billing(run: Run) -> None:
+        bill.submit_many((f"{run.id}:{customer}", customer) for customer in range(1, given["customers"] + 1))
+
+    @tenure.job(coordinator, JOB, concurrency=1, lease_time=LEASE_S)
     def bill(run: Run, customer: int) -> None:
         run.step("charge", lambda key: charge(given["service"], label, customer, key), key_ttl=24 * 3600)
 
     lead.start()
     if given["rank"] == 1:
-        # Any worker can run the job. It begins in the leader, so that one kill interrupts both.
+        # The billing begins after the election, so that one kill interrupts both.
         has_led.wait()
         while True:
             with suppress(tenure.Unavailable, tenure.Indeterminate):
-                bill.run(RUN)
+                billing.submit(RUN)
                 break
-    tenure.serve(coordinator, lead, bill, *(define_sample_jobs(coordinator) if given["web"] else ()))
+    tenure.serve(coordinator, lead, billing, bill, *(define_sample_jobs(coordinator) if given["web"] else ()))
 
 
 if __name__ == "__main__":

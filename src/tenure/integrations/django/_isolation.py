@@ -1,4 +1,4 @@
-"""Rolls back transactions that a job function leaves open, so that they do not leak into the next loop item."""
+"""Rolls back transactions that a job function leaves open, so that they do not leak into the next run."""
 
 from __future__ import annotations
 

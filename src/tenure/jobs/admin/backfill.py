@@ -1,5 +1,4 @@
-"""Reruns a finished loop, and makes up a skipped time. Both refuse unless they can tell that nothing is repeated.
-
+"""Makes up a skipped time, but only if it is certain that the time has not run.
 
 A time is made up by the schedule's own worker, which removes it from the skipped times as it advances the cursor.
 """
@@ -7,15 +6,12 @@ A time is made up by the schedule's own worker, which removes it from the skippe
 from __future__ import annotations
 
 from datetime import datetime
-from typing import Final
 
-from tenure.jobs.model.records import MAKE_UP_MAX, Control, Cursor, Registration, Skip
+from tenure.jobs.model.records import MAKE_UP_MAX, Control, Cursor, Registration
 from tenure.jobs.model.times import Plan, ms_of, run_id, zone_of
 from tenure.jobs.storage import JobStorage, run_key
 from tenure.runtime.errors import UsageError
 from tenure.runtime.text import program
-
-_INSTEAD: Final = "start an extra run if each= returns only what is still to be done, or else check your own records"
 
 
 async def _may_have_lost_writes(storage: JobStorage, since: float) -> bool:
@@ -30,7 +26,7 @@ async def make_up(storage: JobStorage, about: Registration, due: datetime) -> No
         raise UsageError(f"{about.name!r} is scheduled by {about.kind}, so tenure cannot make up its times", "omit due")
     due_ms = ms_of(due.timestamp())
     cursor = await storage.read(Cursor, about.name) or Cursor()
-    await _checked_skip(storage, about, cursor, due_ms)
+    await _check_skipped(storage, about, cursor, due_ms)
 
     def change(control: Control) -> None:
         # Somebody else may have requested times that were skipped after the cursor was read.
@@ -45,13 +41,13 @@ async def make_up(storage: JobStorage, about: Registration, due: datetime) -> No
     await storage.change_control(about.name, change)
 
 
-async def _checked_skip(storage: JobStorage, about: Registration, cursor: Cursor, due_ms: int) -> Skip:
+async def _check_skipped(storage: JobStorage, about: Registration, cursor: Cursor, due_ms: int) -> None:
     id = run_id(due_ms)
     skip = cursor.skip_of(due_ms)
     refusal = f"the time {id} of {about.name!r} cannot be made up, because"
     listed = f"'{program()} jobs show {about.name}' lists the skipped times"
     if (run := await storage.peek(run_key(about.name, id))) is not None and not run.origin.unverified:
-        raise UsageError(f"{refusal} its run exists, and is {run.state}", "use 'retry', or 'rerun' for a finished loop")
+        raise UsageError(f"{refusal} its run exists, and is {run.state}", "if it has failed, retry it")
     # The ends of a range may come from an earlier schedule.
     if skip is None or due_ms not in (skip.first_ms, skip.last_ms):
         plan = Plan(about.every_ms and about.every_ms / 1000, about.cron, 0, "latest", zone_of(about.zone))
@@ -69,4 +65,3 @@ async def _checked_skip(storage: JobStorage, about: Registration, cursor: Cursor
         raise UsageError(f"{refusal} it is not recorded as skipped, so it may have run", listed)
     if skip.reason == "lost_writes" or await _may_have_lost_writes(storage, due_ms / 1000):
         raise UsageError(f"{refusal} the store may have lost the record of its run", "check your own records")
-    return skip

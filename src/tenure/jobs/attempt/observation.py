@@ -73,7 +73,7 @@ class Observation:
 
     def around_step(self, name: str) -> _CallScope:
         outer = self.call
-        call = JobCall("step", outer.job, outer.run_id, outer.item, outer.attempt, name, outer.traceparent)
+        call = JobCall("step", outer.job, outer.run_id, outer.attempt, name, outer.traceparent)
         if self._ended:
             return _CallScope(call, (), None)
         self.step = name
