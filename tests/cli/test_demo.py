@@ -60,7 +60,7 @@ def test_every_customer_is_charged_once_after_the_leader_is_killed(tmp_path: Pat
         "Killing worker-1",
         "worker-2 leads now",
         "The voters are worker-2, worker-3, worker-4",
-        "resumes the job at customer 40, with the same idempotency key",
+        "with the same idempotency key",
     ):
         assert expected in result.stderr
     assert "\x1b" not in result.stderr, "no escape codes unless stderr is a terminal"
@@ -100,7 +100,7 @@ def test_interrupted_demo_cleans_up(tmp_path: Path, scratch: dict[str, str], num
     try:
         assert demo.stdout is not None
         # Forming the group takes a few seconds, so only Ctrl-C waits for the job.
-        moment = "It runs in" if number == signal.SIGINT else "Starting four workers"
+        moment = "All workers share them" if number == signal.SIGINT else "Starting four workers"
         assert any(moment in line for line in iter(demo.stdout.readline, ""))
         assert len(processes_of(tmp_path)) == 4
         os.kill(demo.pid, number)

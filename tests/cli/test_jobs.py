@@ -11,7 +11,6 @@ from collections.abc import Callable
 from datetime import datetime
 from pathlib import Path
 from typing import Any
-from uuid import UUID
 
 import pytest
 
@@ -20,7 +19,7 @@ from tenure.cli import main
 from tenure.jobs.model.records import Cursor, Duplicate, Intent, Registration, Skip
 from tenure.jobs.storage import JobStorage
 from tenure.runtime.steps import without_loop
-from tests.jobs.support_jobs import Service, pages
+from tests.jobs.support_jobs import Service
 from tests.jobs.support_schedules import NEVER
 from tests.support import eventually
 from tests.support.nodes import NodeGroup
@@ -71,10 +70,10 @@ def test_schedule_is_paused_run_and_resumed(
 @pytest.mark.quick
 def test_operator_lists_and_resolves_in_doubt_runs(tenure_coordinator: tenure.Coordinator, jobs: Command) -> None:
     results: list[object] = []
-    job = tenure.job(tenure_coordinator, "cli-bill", each=pages([1, 2, 3]), once_per="run", max_attempts=1)(
-        lambda run, item: run.step("mail", lambda key: 1 / 0)
-    )
-    job.run("night")
+    job = tenure.job(tenure_coordinator, "cli-bill", max_attempts=1)(lambda run: run.step("mail", lambda key: 1 / 0))
+    for number in (1, 2, 3):
+        job.run(f"night:{number}")
+    tenure.job(tenure_coordinator, "cli-bill")(print).run("night")
     assert "3 in_doubt" in jobs("list", 1)
     assert [run["id"] for run in jobs("list cli-bill --state in_doubt --json", 1)["runs"]] == [
         "night:1",
@@ -89,9 +88,7 @@ def test_operator_lists_and_resolves_in_doubt_runs(tenure_coordinator: tenure.Co
     assert tenure_coordinator.node_id in jobs("resolve cli-bill night:2 --not-done --yes")
     assert jobs("cancel cli-bill night:3 --json") == {"cancelled": ["night:3"], "errors": {}}
     assert "The run is cancelled, so the call will not be repeated" in jobs("show cli-bill night:3")
-    with tenure.job(tenure_coordinator, "cli-bill", each=pages([1, 2, 3]), once_per="run")(
-        lambda run, item: results.append(run.step("mail", lambda key: "again"))
-    ):
+    with tenure.job(tenure_coordinator, "cli-bill")(lambda run: results.append(run.step("mail", lambda key: "again"))):
         eventually(lambda: not list(tenure_coordinator.jobs.runs("cli-bill")), 20)
     assert sorted(map(str, results)) == ["again", "sent"]
     jobs("list cli-bill")
@@ -111,10 +108,9 @@ def test_run_from_newer_version_needs_operator_after_rollback(
 
 
 def test_retry_failed_retries_all_failed_runs(tenure_coordinator: tenure.Coordinator, jobs: Command) -> None:
-    job = tenure.job(tenure_coordinator, "cli-failed", each=pages([1, 2]), once_per="run", max_attempts=1)(
-        lambda run, item: 1 / 0
-    )
-    job.run("night")
+    job = tenure.job(tenure_coordinator, "cli-failed", max_attempts=1)(lambda run: 1 / 0)
+    job.run("night:1")
+    job.run("night:2")
     assert "either run ids or --failed" in jobs("retry cli-failed", 2)
     assert jobs("retry cli-failed --failed") == "night:1 will be retried\nnight:2 will be retried\n"
     assert [run.state for run in tenure_coordinator.jobs.runs("cli-failed")] == ["ready", "ready"]
@@ -153,19 +149,19 @@ class Terminal(io.StringIO):
 
 @pytest.mark.shows("L12")
 @pytest.mark.parametrize("line", ["run billing", "submit billing night:17"])
-def test_command_that_repeats_a_loop_asks_first(
+def test_command_that_repeats_work_asks_first(
     tmp_path: Path, jobs: Command, monkeypatch: pytest.MonkeyPatch, line: str
 ) -> None:
-    url = f"sqlite:///{tmp_path}/loop.db"
+    url = f"sqlite:///{tmp_path}/billing.db"
     with tenure.connect(url) as coordinator:
-        with tenure.job(coordinator, "billing", cron=NEVER, each=pages([1]), once_per="run")(print):
+        with tenure.job(coordinator, "billing", cron=NEVER)(print):
             eventually(coordinator.jobs.names, 60)
 
         def has_work() -> bool:
             state = coordinator.jobs.state("billing")
             return state.requested or bool(state.open)
 
-        assert re.search("'tenure jobs rerun billing ID'.*pass --yes", jobs(line, 2, url))
+        assert re.search("repeats the side effects.*pass --yes", jobs(line, 2, url))
         monkeypatch.setattr(sys, "stdin", Terminal("\ny\n"))
         assert "you did not confirm" in jobs(line, 2, url)
         assert not has_work()
@@ -180,37 +176,30 @@ def test_submitting_a_run_of_a_scheduled_job_asks_first(tmp_path: Path, jobs: Co
     assert re.search("repeats the side effects.*pass --yes", jobs("submit report old", 2, url))
     assert "old was submitted" in jobs("submit report old --yes", 0, url)
     assert "already exists" in jobs("submit report old", 0, url)
+    assert "has not passed it yet" in jobs("run report --due 2996-02-29T00:00:00Z", 2, url)
 
 
-def test_run_does_not_ask_for_a_loop_that_runs_once_per_item(tmp_path: Path, jobs: Command) -> None:
-    url = f"sqlite:///{tmp_path}/loop.db"
+@pytest.mark.shows("L12")
+def test_second_run_of_a_parent_bills_only_the_missed_customer(tmp_path: Path, jobs: Command) -> None:
+    url, customers, bank = f"sqlite:///{tmp_path}/billing.db", [1, 3], Service()
     with tenure.connect(url) as coordinator:
-        with tenure.job(coordinator, "billing", cron=NEVER, each=pages([1]), once_per="item")(print):
-            eventually(coordinator.jobs.names, 60)
-        assert jobs("run billing", 0, url).startswith("a run of billing was requested")
-        assert "the schedule has not passed it yet" in jobs("run billing --due 2996-02-29T00:00:00Z", 2, url)
-
-
-@pytest.mark.shows("L12", "L13")
-def test_operator_learns_why_a_customer_was_not_billed_and_bills_only_them(tmp_path: Path, jobs: Command) -> None:
-    url, customers, bank = f"sqlite:///{tmp_path}/loop.db", [1, 3], Service()
-    with tenure.connect(url) as coordinator:
-        job = tenure.job(coordinator, "billing", each=pages(customers), once_per="run")(
-            lambda run, customer: run.step("charge", lambda key: bank.charge(customer, key))
+        bill = tenure.job(coordinator, "bill")(lambda run, pk, _: run.step("charge", lambda key: bank.charge(pk, key)))
+        billing = tenure.job(coordinator, "billing")(
+            lambda run: bill.submit_many((f"night:{pk}", pk, "EUR\x1b\ud800") for pk in customers)
         )
-        job.run("night", "EUR\x1b\ud800")
-        assert "run night never saw item 2, because each= did not return it" in jobs("show billing --item 2", 2, url)
-        customers.insert(1, 2)
-        assert jobs("rerun billing night", 0, url).startswith("night will process the items that it missed, but no")
-        assert job.run("night").state == "done"
-        assert bank.effects == {1: 1, 2: 1, 3: 1}
-        assert re.search(
-            r'"EUR\\u001b\\ud800"\n.*\ncharge +done +\S+ +"charge-2"', jobs("show billing --item 2", 0, url), re.S
-        )
-        first = jobs("list billing --loop night --limit 2", 0, url)
-        rest = jobs(f"list billing --loop night --after {first.split()[-1]} --json", 0, url)
-        assert ("night:2 " in first, [run["id"] for run in rest["runs"]], rest["next"]) == (True, ["night:3"], None)
-        assert [run["id"] for run in jobs("list --prefix nig --json", 0, url)["runs"]] == ["night"]
+
+        def work(id: str) -> None:
+            billing.run(id)
+            for run in coordinator.jobs.runs("bill"):
+                bill.run(run.id, None, None)
+
+        work("first")
+        assert "never submitted" in jobs("show bill night:2", 2, url)
+        customers.append(2)
+        work("second")
+    assert bank.effects == {1: 1, 2: 1, 3: 1}
+    shown = jobs("show bill night:2", 0, url)
+    assert re.search(r'"EUR\\u001b\\ud800"\n.*\ncharge +done +\S+ +"charge-2"', shown, re.S)
 
 
 def test_resolve_all_applies_only_to_given_step(tenure_coordinator: tenure.Coordinator, jobs: Command) -> None:
@@ -314,23 +303,6 @@ def test_missing_result_is_supplied(tenure_coordinator: tenure.Coordinator, jobs
     assert (job.run("a").state, got) == ("done", ["CH_1"])
 
 
-def test_composite_item_is_shown_as_json(tenure_coordinator: tenure.Coordinator, jobs: Command) -> None:
-    key = UUID(int=1)
-    job = tenure.job(
-        tenure_coordinator,
-        "cli-items",
-        each=lambda run, after: [(key, 1 // (not after))],
-        once_per="run",
-        max_attempts=1,
-    )
-    assert job(lambda run, item: None).run("a").state == "failed"
-    assert f'["{key}",1]' in jobs("list cli-items", 1)
-    shown = jobs("show cli-items a --json")
-    assert (shown["after"], shown["items"], shown["items_in_progress"]) == ([str(key), 1], 1, [])
-    for line in ("list", "list cli-items"):
-        assert re.search(rf' 1( done)? +\["{key}",1]', jobs(line, 1)), "the count of items comes before the cursor"
-
-
 def test_list_clears_the_error_of_a_schedule_after_a_later_run_has_succeeded(tmp_path: Path, jobs: Command) -> None:
     url, divisors = f"sqlite:///{tmp_path}/schedule.db", [1, 0]
     with tenure.connect(url) as coordinator:
@@ -348,23 +320,42 @@ def test_list_clears_the_error_of_a_schedule_after_a_later_run_has_succeeded(tmp
         assert "ZeroDivisionError" in str(coordinator.jobs.state("report").error)
 
 
-def test_loop_shows_the_outcomes_of_its_items(tmp_path: Path, jobs: Command) -> None:
-    url = f"sqlite:///{tmp_path}/loop.db"
-    with tenure.connect(url) as coordinator:
-        items = pages([("eu", 0), ("eu", 1), ("us", 0)])
-        declare = tenure.job(coordinator, "billing", cron="@yearly", each=items, once_per="run", max_attempts=1)
-        with declare(lambda run, item: 1 / item[1]):
-            coordinator.jobs.run_now("billing")
-            eventually(lambda: [run.outcome for run in coordinator.jobs.state("billing").runs] == ["completed"], 60)
-        loop = next(coordinator.jobs.runs("billing")).id.rpartition(":")[0]
-    assert "completed (1 done, 2 failed)" in jobs("list", 1, url)
-    assert "1 done, 2 failed" in jobs(f"show billing {loop}", 0, url)
-    assert "ZeroDivisionError" in jobs('show billing --item ["us",0]', 0, url)
-    assert jobs(f'show billing {loop} --item ["eu",1] --json', 0, url)["state"] == "done"
-    assert "has no outcome for item '7'" in jobs("show billing --item 7", 2, url)
-    assert "--item ITEM" in jobs("show billing 7", 2, url)
-    jobs(f'cancel billing {loop}:["eu",0] {loop}:["us",0]', 0, url)
-    assert "completed (1 done, 2 cancelled)" in jobs("show billing", 0, url)
+@pytest.mark.shows("L13")
+def test_runs_of_one_night_are_listed_counted_retried_and_cancelled(
+    tenure_coordinator: tenure.Coordinator, jobs: Command, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job = tenure.job(tenure_coordinator, "cli-night", max_attempts=1)(lambda run, divisor: 1 / divisor)
+    for night in ("mon", "tue"):
+        job.run(f"{night}:1", 1)
+        job.run(f"{night}:2", 0)
+        job.submit(f"{night}:3", 1, delay=3600)
+    first = jobs("list cli-night --prefix mon --limit 2", 1)
+    assert "3 runs have this prefix: 1 done, 1 failed, 1 scheduled" in first
+    after = first.partition("--after ")[2].split()[0]
+    for filter, id in ((f"--after {after}", "mon:3"), ("--state failed", "mon:2")):
+        assert [run["id"] for run in jobs(f"list cli-night --prefix mon {filter} --json", 1)["runs"]] == [id]
+    assert jobs("cancel cli-night --prefix mon --state ready") == "no runs match\n"
+    assert jobs("retry cli-night --prefix mon") == "mon:2 will be retried\n"
+    assert "2 runs would be cancelled" in jobs("cancel cli-night --prefix mon", 2)
+    monkeypatch.setattr("tenure.cli.job_admin.job_runs.PROGRESS_EVERY_S", 0)
+    assert re.search("3 runs read.*2 of 2 runs", jobs("cancel cli-night --prefix mon --yes"), re.S)
+    assert [jobs(f"list cli-night --prefix {night} --json", 1)["counts"] for night in ("mon", "tue")] == [
+        {"done": 1, "cancelled": 2},
+        {"done": 1, "failed": 1, "scheduled": 1},
+    ]
+
+
+@pytest.mark.parametrize(
+    ("line", "error"),
+    [
+        ("cancel job --prefix= --yes", "--prefix is empty"),
+        ("cancel job a --prefix a", "either run ids or"),
+        ("resolve job --prefix a --done", "either run ids or --all"),
+        ("retry cli-typo --prefix a", "no job is registered"),
+    ],
+)
+def test_unclear_selection_by_prefix_is_refused(jobs: Command, line: str, error: str) -> None:
+    assert error in jobs(line, 2)
 
 
 @pytest.mark.quick

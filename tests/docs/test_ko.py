@@ -20,9 +20,12 @@ def test_second_worker_resumes_shipping(tmp_path: Path) -> None:
         eventually(lambda: reader.start(run_now).process.wait(60) == 0, 60.0, "the job is registered")
         first = the_one_of(processes, "고객 1 배송")
         first.end()
-        second = the_one_of([process for process in processes if process is not first], "배송")
-        shipped = re.findall(r"고객 (\d+)", first.printed() + second.printed())
-        assert list(map(int, shipped)) == list(range(1, len(shipped) + 1))
+
+        def shipped() -> list[int]:
+            return sorted(map(int, re.findall(r"고객 (\d+)", "".join(each.printed() for each in processes))))
+
+        eventually(lambda: len(shipped()) >= 20, 60.0, "the other process ships the rest")
+        assert shipped() == list(range(1, 21))
 
 
 def test_election_examples_are_those_of_the_readme() -> None:

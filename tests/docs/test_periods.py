@@ -1,4 +1,4 @@
-"""Runs the shipping examples whose items contain the day over two days."""
+"""Runs the shipping examples whose ids contain the day over two days."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from unittest.mock import patch
 from tenure.testing import JobDriver
 
 with patch("tenure.serve"):
-    from shipping import deliver
-with patch("time.sleep"), JobDriver(deliver) as driver:
+    from shipping import deliver, shipping
+with patch("time.sleep"), JobDriver([shipping, deliver]) as driver:
     # Run the job a second time on each day, an hour after its scheduled time.
     for day in range(2):
         driver.advance(driver.coordinator.jobs.state("shipping").next_run - driver.now() + timedelta(hours=1))
@@ -39,4 +39,5 @@ def test_each_customer_gets_one_parcel_a_day(tmp_path: Path, page: str, name: st
         reader.save("shop.py", examples("docs/tutorial.md")["shop"])
         reader.save("shipping.py", examples(page)[name])
         reader.save("drive.py", TWO_DAYS)
-        assert list(map(int, re.findall(shipped, reader.run("python drive.py")))) == list(range(1, 21)) * 2
+        customers = list(map(int, re.findall(shipped, reader.run("python drive.py"))))
+    assert sorted(customers[:20]) == sorted(customers[20:]) == list(range(1, 21))

@@ -25,7 +25,7 @@ EXAMPLES["machines"] = BEFORE + EXAMPLES["machines"] + AFTER
 @pytest.fixture
 def reader(tmp_path: Path) -> Iterator[Reader]:
     with Reader(tmp_path) as reader:
-        reader.save("shop.py", EXAMPLES["shop"].replace("SECONDS = 0.4", "SECONDS = 0.1"))
+        reader.save("shop.py", EXAMPLES["shop"].replace("SECONDS = 0.8", "SECONDS = 0.1"))
         reader.save("shipping.py", EXAMPLES["shipping"])
         yield reader
 
@@ -51,10 +51,17 @@ def test_best_replica_consumes_and_steps_down_on_request(reader: Reader) -> None
 def deliver_and_kill_worker(reader: Reader, processes: list[Terminal], run_now: str) -> None:
     eventually(lambda: reader.start(run_now).process.wait(60) == 0, 60.0, "the job is registered")
     the_one_of(processes, "customer 2 has a parcel").end(signal.SIGKILL)
-    the_one_of(processes, "customer 20 has a receipt")
-    assert sorted(int(file.read_text()) for file in reader.directory.glob("parcels/*")) == list(range(1, 21))
-    receipts = re.findall(r"customer (\d+) has a receipt", "".join(process.printed() for process in processes))
-    assert len(receipts) == len(set(receipts)) >= 19
+
+    def receipts() -> list[str]:
+        return re.findall(r"customer (\d+) has a receipt", "".join(process.printed() for process in processes))
+
+    def parcels() -> list[str]:
+        return [file.read_text().strip() for file in reader.directory.glob("parcels/*")]
+
+    # The kill can leave one receipt in doubt.
+    customers = {str(number) for number in range(1, 21)}
+    eventually(lambda: set(parcels()) == customers and len(receipts()) >= 19, 60.0, "every customer is served")
+    assert (len(parcels()), len(receipts())) == (20, len(set(receipts())))
 
 
 def test_shipping_survives_kill_on_sqlite(reader: Reader) -> None:
@@ -89,4 +96,4 @@ def test_shipping_survives_kill_on_three_nodes(reader: Reader) -> None:
     reader.save("shop.secret", "5e" * 32 + "\n")
     first = re.sub(r"10\.0\.0\.(\d):7101", r"127.0.0.1:710\1", typed("docs/tutorial.md", "OWN_ADDRESS"))
     processes = [reader.start(first.replace("7101 python", f"710{number} python")) for number in (1, 2, 3)]
-    deliver_and_kill_worker(reader, processes, f"{first.splitlines()[0]}\ntenure jobs run shipping")
+    deliver_and_kill_worker(reader, processes, f"{first.splitlines()[0]}\ntenure jobs run shipping --yes")

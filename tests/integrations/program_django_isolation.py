@@ -1,4 +1,4 @@
-"""Check that runs and items of Django jobs do not leak state to each other.
+"""Check that the runs of Django jobs do not leak state to each other.
 
 This is a separate program because Django's settings are global.
 """
@@ -6,7 +6,6 @@ This is a separate program because Django's settings are global.
 from __future__ import annotations
 
 import sys
-import threading
 from typing import Any
 
 import django
@@ -19,7 +18,7 @@ from django.utils import timezone, translation
 from tenure.integrations.django import _project, coordinator, job
 from tenure.testing import eventually
 from tests.integrations.support_job_options import TIMEOUT_S, Options, wait_until_done
-from tests.jobs.support_jobs import QUICK, pages
+from tests.jobs.support_jobs import QUICK
 
 CLEAN = ("de", "Europe/Berlin", True, False, 0)
 seen: list[tuple[object, ...]] = []
@@ -38,7 +37,7 @@ def is_closed(raw: Any) -> bool:
         return True
 
 
-def check_and_pollute(run: Any, item: int = 1) -> None:
+def check_and_pollute(run: Any) -> None:
     """Record the thread's Django state, then change it.
 
     The first attempt also leaves a transaction open: a normal one, a broken one, or one started without ``atomic``.
@@ -50,14 +49,14 @@ def check_and_pollute(run: Any, item: int = 1) -> None:
     translation.activate("fr")
     timezone.activate("Asia/Seoul")
     if run.attempt == 1:
-        transaction.set_autocommit(False) if item == 3 else transaction.atomic().__enter__()
+        transaction.set_autocommit(False) if run.id == "c" else transaction.atomic().__enter__()
         connection.cursor().execute("INSERT INTO uncommitted VALUES (1)")
-        if item == 2:
+        if run.id == "b":
             transaction.set_rollback(True)
 
 
-async def check_and_pollute_async(run: Any, item: int = 1) -> None:
-    await sync_to_async(check_and_pollute)(run, item)
+async def check_and_pollute_async(run: Any) -> None:
+    await sync_to_async(check_and_pollute)(run)
 
 
 def main() -> None:
@@ -75,33 +74,17 @@ def main() -> None:
     connection_created.connect(note_connection)
     shared = {"concurrency": 1, "on_error": lambda run, error: errors.append(str(error)), **QUICK}
     functions = (check_and_pollute, check_and_pollute_async)
-    plain = [job(each.__name__, **shared)(each) for each in functions]
-    loops = [
-        job(f"{each.__name__}_loop", each=pages([1, 2, 3, 4]), once_per="run", **shared)(each) for each in functions
-    ]
-    barrier = threading.Barrier(4, timeout=TIMEOUT_S)
-
-    @job("parallel", each=pages(range(8), 8), once_per="run", item_concurrency=4)
-    def parallel(run: Any, item: int) -> None:
-        connection.cursor().execute("SELECT 1")
-        barrier.wait()
-
+    jobs = [job(each.__name__, **shared)(each) for each in functions]
     options = Options(job, coordinator)
     options.check_with_driver()
     _project._start()
     options.check_with_workers()
 
-    for each in plain:
-        wait_until_done(coordinator, each, "ab")
-    for each in loops:
-        wait_until_done(coordinator, each, "a", items=[1, 2, 4])
-    assert seen == [CLEAN] * (2 * 4 + 2 * 7), seen
-    assert len(errors) == 2 * 2 + 2 * 3, errors
+    for each in jobs:
+        wait_until_done(coordinator, each, "abc")
+    assert seen == [CLEAN] * (2 * 5), seen
+    assert len(errors) == 2 * 2, errors
     assert all("its writes were rolled back" in error for error in errors), errors
-
-    before = len(opened)
-    wait_until_done(coordinator, parallel, "a")
-    assert len(opened) - before == 4, "each thread keeps one connection for all of its items"
     eventually(lambda: all(map(is_closed, opened)), TIMEOUT_S)
 
 

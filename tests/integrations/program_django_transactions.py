@@ -111,11 +111,11 @@ def commits(run: Any) -> None:
     run.step("invoice", lambda key: transaction.commit(), connection=connection)
 
 
-@job("disconnects", each=lambda run, after: [] if after else ["a", "b"], once_per="run", max_attempts=1)
-def disconnects(run: Any, item: str) -> None:
-    if item == "a":
+@job("disconnects", max_attempts=1)
+def disconnects(run: Any) -> None:
+    if run.id == "a":
         query("SELECT pg_terminate_backend(pg_backend_pid())")
-    add(item)
+    add(run.id)
 
 
 def submit_three(submit: Any, prefix: str) -> None:
@@ -144,8 +144,9 @@ class InProduction(unittest.TestCase):
         assert "not recorded as done" in (asyncio.run(left_open.run("a")).error or "")
 
     @unittest.skipUnless(connection.vendor == "postgresql", "needs pg_terminate_backend")
-    def test_loop_reconnects_in_the_callers_thread(self) -> None:
-        disconnects.run("loop")
+    def test_next_run_reconnects_in_the_callers_thread(self) -> None:
+        disconnects.run("a")
+        disconnects.run("b")
         assert invoices() == ["b"]
 
     def test_step_that_commits_fails_the_run(self) -> None:

@@ -5,23 +5,21 @@ from __future__ import annotations
 import asyncio
 import functools
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any
 
 import tenure
 from tenure.testing import JobDriver, eventually
-from tests.jobs.support_jobs import pages
 
 TIMEOUT_S = 60
 
 
-def wait_until_done(coordinator: tenure.Coordinator, job: Any, ids: str, items: Sequence[int] = ()) -> None:
-    """Submit runs one at a time, and wait until the workers have finished each run and these of its items."""
+def wait_until_done(coordinator: tenure.Coordinator, job: Any, ids: str) -> None:
+    """Submit runs one at a time, and wait until the workers have finished each."""
     eventually(lambda: job.name in coordinator.jobs.names(), TIMEOUT_S)
     for id in ids:
         coordinator.jobs.submit(job.name, id)
-        for each in (id, *(f"{id}:{item}" for item in items)):
-            eventually(functools.partial(_is_done, coordinator, job.name, each), TIMEOUT_S)
+        eventually(functools.partial(_is_done, coordinator, job.name, id), TIMEOUT_S)
 
 
 def _is_done(coordinator: tenure.Coordinator, name: str, id: str) -> bool:
@@ -38,12 +36,12 @@ class Options:
         self._coordinator, self._context = coordinator, context
         self._errors: list[str] = []
         self._released, self._barrier = threading.Event(), threading.Barrier(3, timeout=TIMEOUT_S)
-        self._arrived: list[int] = []
+        self._arrived: list[str] = []
         self._all_arrived = asyncio.Event()
         options: dict[str, dict[str, Any]] = {
             "hang": {"timeout": 0.05},
             "fail": {"on_error": self._on_error},
-            "meet": {"each": pages([1, 2, 3], 3), "once_per": "run", "item_concurrency": 3},
+            "meet": {"concurrency": 3},
             "chain": {},
         }
         self.jobs = {
@@ -68,13 +66,13 @@ class Options:
     async def fail_async(self, run: Any) -> None:
         raise ValueError("asyncio")
 
-    def meet(self, run: Any, item: int) -> None:
+    def meet(self, run: Any) -> None:
         self._context()
         self._barrier.wait()
 
-    async def meet_async(self, run: Any, item: int) -> None:
+    async def meet_async(self, run: Any) -> None:
         self._context()
-        self._arrived.append(item)
+        self._arrived.append(run.id)
         if len(self._arrived) == 3:
             self._all_arrived.set()
         await self._all_arrived.wait()
@@ -100,10 +98,11 @@ class Options:
         jobs = self._coordinator.jobs
         eventually(lambda: set(self.jobs) <= set(jobs.names()), TIMEOUT_S)
         for name in self.jobs.keys() - {"chain", "chain_async"}:
-            jobs.submit(name, "a")
+            for id in "abc" if name.startswith("meet") else "a":
+                jobs.submit(name, id)
         jobs.submit("chain", "a", 0.05)
         try:
-            eventually(lambda: len(list(jobs.runs(state="done"))) == 6, TIMEOUT_S)
+            eventually(lambda: len(list(jobs.runs(state="done"))) == 10, TIMEOUT_S)
             eventually(lambda: len(list(jobs.runs(state="failed"))) == 4 and len(self._errors) == 2, TIMEOUT_S)
         finally:
             self._released.set()

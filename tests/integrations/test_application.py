@@ -96,9 +96,7 @@ def test_each_kind_of_work_runs_in_each_lifespan(target: str, tmp_path: Path, mo
         note()
 
     for name, function in (("def", note), ("async", note_async)):
-        jobs.job(
-            f"job-{name}", every=2, catch_up="latest", each=lambda run, after: [] if after else [1], once_per="run"
-        )(function)
+        jobs.job(f"job-{name}", every=2, catch_up="latest")(function)
         assert jobs.scheduled(f"scheduled-{name}", every=1)(function) is function
         assert jobs.leader(f"leader-{name}", pause=60)(function) is function
     expected = {
@@ -124,30 +122,13 @@ def test_framework_decorator_has_same_keywords_as_core_decorator(framework: str,
 
 def test_job_can_be_run_and_driven_after_a_lifespan() -> None:
     jobs, seen = Tenure("local"), []
-    job = jobs.job("loop", each=lambda run, after: [] if after else [1, 2], once_per="run")(
-        lambda run, item: seen.append(item)
-    )
+    job = jobs.job("job")(lambda run: seen.append(run.id))
     during_lifespan(jobs)
     assert job.run("a").state == "done"
     jobs.coordinator.close()
     with JobDriver(job) as driver:
         assert driver.run("a").state == "done"
-    assert seen == [1, 2, 1, 2]
-
-
-def test_blocking_each_of_async_job_runs_outside_event_loop() -> None:
-    threads = []
-
-    def each(run: object, after: object) -> Iterator[int]:
-        threads.append(threading.current_thread())
-        yield from () if after else (1,)
-
-    async def work(run: object, item: int) -> None:
-        threads.append(threading.current_thread())
-
-    with JobDriver(Tenure().job("loop", each=each, once_per="run")(work)) as driver:
-        assert driver.run("a").state == "done"
-    assert [thread is threading.current_thread() for thread in threads] == [False, True, False]
+    assert seen == ["a", "a"]
 
 
 def test_application_starts_and_stops_although_its_store_is_down() -> None:
@@ -272,7 +253,6 @@ MISTAKES: dict[str, Callable[[Any], object]] = {
     "text": lambda jobs: jobs.leader("a")("refresh"),
     "no-stop": lambda jobs: jobs.leader("a")(lambda: None),
     "no-times": lambda jobs: jobs.scheduled("a")(print),
-    "async-each": lambda jobs: jobs.job("a", each=idle, once_per="run")(print),
     "generator-job": lambda jobs: jobs.job("a")(generator),
     "generator-schedule": lambda jobs: jobs.scheduled("a", every=1)(async_generator),
     "generator-leader": lambda jobs: jobs.leader("a")(generator),

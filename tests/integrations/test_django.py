@@ -289,12 +289,10 @@ JOB = """
 from tenure.integrations.django import job
 from shop.models import Stock
 
-def stocks(run, after):
-    return Stock.objects.filter(pk__gt=after or 0).order_by("pk").values_list("pk", flat=True)[:2]
-
-@job("count", each=stocks, once_per="run")
-def count(run, pk):
-    run.step("print", lambda key: print(run.id, Stock.objects.get(pk=pk).pk, flush=True))
+@job("count")
+def count(run):
+    for stock in Stock.objects.order_by("pk"):
+        run.step(f"print-{stock.pk}", lambda key: print(run.id, stock.pk, flush=True))
 """
 COUNT = """
 import django; django.setup()

@@ -1,4 +1,4 @@
-"""Tests for Django in production: ``check --deploy``, which commands start jobs, and connection reuse in loops."""
+"""Tests for Django in production: ``check --deploy``, which commands start jobs, and the connections of runs."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ def test_deployment_check_needs_the_store_only_for_jobs_with_steps(project: Path
     assert "no issues" in check_deployment(project, url, JOBS.replace('job("mail")(print)', ""))
 
 
-LOOP = """
+RUNS = """
 import django; django.setup()
 from django.db import connection
 from django.db.backends.signals import connection_created
@@ -112,31 +112,31 @@ opened = []
 def note(connection, **_):
     opened.append(connection)
 
-@job("loop", each=lambda run, after: [] if after else [1, 2, 3], once_per="run", backoff=(3600, 3600))
-def loop(run, item):
-    if (run.id, item) == ("broken", 2):
+@job("query", concurrency=1, backoff=(0, 0))
+def query(run):
+    connection.ensure_connection()
+    if (run.id, run.attempt) == ("broken", 1):
         connection.connection.close()
     connection.cursor().execute("SELECT 1")
 
 connection_created.connect(note)
 import wsgi
-for id, max_age in (("default", 0), ("persistent", 600), ("expiring", 1e-9), ("broken", 0)):
+for id, max_age in (("default", 0), ("persistent", 600), ("broken", 0)):
     connection.settings_dict["CONN_MAX_AGE"] = max_age
     opened.clear()
-    loop.submit(id)
-    eventually(lambda: coordinator.jobs.run("loop", id).state == "done", 20)
+    query.submit(id)
+    eventually(lambda: coordinator.jobs.run("query", id).state == "done", 20)
     print(id, len(opened), [each for each in opened if each.connection is not None])
-print([run.id for run in coordinator.jobs.runs()])
 """
 
 
-def test_loop_reuses_connection_until_expired_or_broken_and_closes_it(project: Path) -> None:
+def test_each_attempt_gets_a_new_connection_and_closes_it(project: Path) -> None:
     (project / "shop" / "jobs.py").unlink()
-    files = {"settings.py": SETTINGS, "loop.py": LOOP}
+    files = {"settings.py": SETTINGS, "runs.py": RUNS}
     with Servers(project, files, DJANGO_SETTINGS_MODULE="settings", TENURE_CONNECT="local") as servers:
-        printed = servers.run("python loop.py")
-    expected = ["default 1 []", "persistent 1 []", "expiring 3 []", "broken 2 []", "['broken:2']"]
-    assert printed.splitlines()[:5] == expected, printed
+        printed = servers.run("python runs.py")
+    expected = ["default 1 []", "persistent 1 []", "broken 2 []"]
+    assert printed.splitlines()[:3] == expected, printed
 
 
 POLLER = """

@@ -53,7 +53,7 @@ def test_development_setup_runs_job_once_and_shows_it_in_dashboard(tmp_path: Pat
             30.0,
             "the dashboard shows the job",
         )
-        servers.run("TENURE_CONNECT=sqlite:///tenure.db python -m tenure jobs run statements")
+        servers.run("TENURE_CONNECT=sqlite:///tenure.db python -m tenure jobs run statements --yes")
         eventually(lambda: len(mail.mails) >= 3, 40.0, "the statements arrive")
         assert mail.recipients() == [f"customer-{number}@example.com" for number in (1, 2, 3)]
 

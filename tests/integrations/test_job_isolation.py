@@ -1,4 +1,4 @@
-"""Check that each framework isolates runs and items as it does requests, and supports the job options."""
+"""Check that each framework isolates runs as it does requests, and supports the job options."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import pytest
 
 from tests.cli.support_cli import environ
 from tests.integrations.support_job_options import Options, wait_until_done
-from tests.jobs.support_jobs import QUICK, pages
+from tests.jobs.support_jobs import QUICK
 from tests.support.project_files import ROOT
 
 
@@ -39,33 +39,27 @@ def test_flask() -> None:
             session.remove()
             torn_down.append(error is not None)
 
-    def work(run: Any, item: int = 0) -> None:
+    def work(run: Any) -> None:
         seen.append((flask.g.get("user"), session.info.get("user")))
         flask.g.user = session.info["user"] = "ada"
-        assert run.attempt > 1 or item == 2
+        assert run.attempt > 1 or run.id == "b"
 
-    async def work_async(run: Any, item: int = 0) -> None:
-        work(run, item)
+    async def work_async(run: Any) -> None:
+        work(run)
 
     app.teardown_appcontext(teardown)
-    declared = [
-        jobs.job(f"{function.__name__}-{kind}", each=each, once_per="run" if each else None, concurrency=1, **QUICK)(
-            function
-        )
-        for function in (work, work_async)
-        for kind, each in (("plain", None), ("loop", pages([1, 2])))
-    ]
+    declared = [jobs.job(function.__name__, concurrency=1, **QUICK)(function) for function in (work, work_async)]
     options = Options(jobs.job, jobs.coordinator, lambda: flask.current_app.name)
     options.check_with_driver()
     jobs._start()
     try:
         options.check_with_workers()
         for job in declared:
-            wait_until_done(jobs.coordinator, job, "a", items=[1] if job.name.endswith("loop") else [])
+            wait_until_done(jobs.coordinator, job, "ab")
     finally:
         jobs._stop()
-    assert seen == [(None, None)] * 10
-    assert torn_down == [True, False, True, False, False] * 2
+    assert seen == [(None, None)] * 6
+    assert torn_down == [True, False, False] * 2
 
 
 def test_fastapi() -> None:
@@ -82,15 +76,13 @@ def test_fastapi() -> None:
         user.set("ada")
         info["user"] = "ada"
 
-    async def work_async(run: Any, item: int = 0) -> None:
+    async def work_async(run: Any) -> None:
         check_and_pollute(of_task.info)
 
     declared = [
-        # Blocking runs and items reuse threads, as the requests to a blocking endpoint do, so skip the session check.
+        # Blocking runs reuse threads, as the requests to a blocking endpoint do, so skip the session check.
         jobs.job("run", concurrency=1)(lambda run: check_and_pollute({})),
-        jobs.job("loop", each=pages([1, 2]), once_per="run")(lambda run, item: check_and_pollute({})),
         jobs.job("run_async", concurrency=1)(work_async),
-        jobs.job("loop_async", each=pages([1, 2]), once_per="run")(work_async),
     ]
     options = Options(jobs.job, jobs.coordinator)
     options.check_with_driver()
@@ -102,4 +94,4 @@ def test_fastapi() -> None:
                 await asyncio.to_thread(wait_until_done, jobs.coordinator, job, "ab")
 
     asyncio.run(main())
-    assert seen == [("", None)] * 12
+    assert seen == [("", None)] * 4

@@ -12,7 +12,7 @@ import tenure
 from tenure.observe.listeners import flush
 from tenure.testing import FakeCoordinator
 from tests.docs.markdown import examples
-from tests.jobs.support_jobs import DAY, pages, stored
+from tests.jobs.support_jobs import DAY, stored
 from tests.observe.support_observers import Form, observing
 from tests.observe.support_observers import form as form
 
@@ -75,46 +75,46 @@ class Traced:
         return [span for span in self._exporter.get_finished_spans() if span.name == name]
 
 
-def test_spans_of_user_code_are_children_of_their_step_and_item(tenure_local: tenure.Coordinator, form: Form) -> None:
+def test_spans_of_user_code_are_children_of_their_step_and_attempt(
+    tenure_local: tenure.Coordinator, form: Form
+) -> None:
     traced = Traced()
 
-    async def job(run: Any, item: int) -> None:
+    async def job(run: Any) -> None:
         async def charge(key: str) -> None:
-            with traced.span(f"request {item}"):
+            with traced.span(f"request {run.id}"):
                 pass
 
         await form.step(run, "charge", charge)
-        with traced.span(f"query {item}"):
+        with traced.span(f"query {run.id}"):
             pass
 
     with observing(traced.listener), traced.span("caller"):
-        form.run(tenure_local, job, each=pages([1, 2]), item_concurrency=2)
+        for id in "ab":
+            form.run(tenure_local, job, id)
     attempts, steps = (
-        {span.attributes["tenure.item"]: span for span in traced.named(name)} for name in ("job job", "step charge")
+        {span.attributes["tenure.run_id"]: span for span in traced.named(name)} for name in ("job job", "step charge")
     )
-    for item in "12":
-        (request,), (query,) = traced.named(f"request {item}"), traced.named(f"query {item}")
-        assert (request.parent, attempts[item].parent) == (steps[item].context, None)
-        assert steps[item].parent == query.parent == attempts[item].context
-    assert dict(steps["1"].attributes) == {
+    for id in "ab":
+        (request,), (query,) = traced.named(f"request {id}"), traced.named(f"query {id}")
+        assert (request.parent, attempts[id].parent) == (steps[id].context, None)
+        assert steps[id].parent == query.parent == attempts[id].context
+    assert dict(steps["a"].attributes) == {
         "tenure.job": "job",
         "tenure.run_id": "a",
-        "tenure.item": "1",
         "tenure.attempt": 1,
         "tenure.step": "charge",
         "tenure.result": "done",
     }
 
 
-def test_attempts_of_an_item_link_to_the_submitter_of_its_loop(tenure_local: tenure.Coordinator) -> None:
+def test_attempts_link_to_the_submitter(tenure_local: tenure.Coordinator) -> None:
     traced = Traced()
-    job = tenure.job(tenure_local, "job", each=pages([1]), once_per="run", backoff=(0, 0))(
-        lambda run, item: 1 / (run.attempt - 1)
-    )
+    job = tenure.job(tenure_local, "job", backoff=(0, 0))(lambda run: 1 / (run.attempt - 1))
     with observing(traced.listener):
         with traced.span("request"):
             job.submit("a")
-        assert (job.run("a").state, tenure_local.jobs.run("job", "a:1").state) == ("done", "done")
+        assert (job.run("a").state, job.run("a").state) == ("waiting", "done")
     (request,), (failed, done) = traced.named("request"), traced.named("job job")
     assert [link.context.span_id for span in (failed, done) for link in span.links] == [request.context.span_id] * 2
     assert (failed.status.is_ok, failed.events[0].name, done.status.is_ok) == (False, "exception", True)

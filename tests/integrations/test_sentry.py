@@ -10,8 +10,10 @@ import pytest
 
 import tenure
 from tenure.jobs.model.states import DEATHS_MAX
+from tenure.jobs.storage import JobStorage
+from tenure.runtime.steps import without_loop
 from tenure.testing import FakeCoordinator
-from tests.jobs.support_jobs import DAY, QUICK, crash, kill, pages
+from tests.jobs.support_jobs import DAY, QUICK, crash, kill, stored
 from tests.observe.support_observers import Form, run_example
 from tests.observe.support_observers import form as form
 from tests.support import eventually
@@ -92,24 +94,24 @@ def test_each_attempt_sends_its_exception_once(
     assert [(kind, frames[-1]) for kind, frames in map(raised, both_ways)] == [("OSError", "charge")] * 2
 
 
-def test_each_item_has_its_own_scope(tenure_local: tenure.Coordinator, form: Form, events: list[Any]) -> None:
+def test_each_run_has_its_own_scope(tenure_local: tenure.Coordinator, form: Form, events: list[Any]) -> None:
     async def charge(key: str) -> None:
         pass
 
-    async def job(run: Any, item: int) -> None:
-        sentry_sdk.set_tag(f"customer-{item}", "yes")
-        sentry_sdk.add_breadcrumb(message=f"crumb {item}")
+    async def job(run: Any) -> None:
+        sentry_sdk.set_tag(f"customer-{run.id}", "yes")
+        sentry_sdk.add_breadcrumb(message=f"crumb {run.id}")
         await form.step(run, "charge", charge)
-        if item == 2:
+        if run.id == "2":
             raise ValueError
 
-    form.run(tenure_local, job, each=pages([1, 2, 3]), max_attempts=1)
+    for id in "123":
+        form.run(tenure_local, job, id, max_attempts=1)
     sentry_sdk.capture_message("afterwards")
     failure, afterwards = events
     assert tags(failure) == {
         "job": "job",
-        "run_id": "a",
-        "item": "2",
+        "run_id": "2",
         "attempt": "1",
         "state": "failed",
         "customer-2": "yes",
@@ -140,7 +142,12 @@ def test_run_that_fails_because_worker_died_is_reported(tenure_local: tenure.Coo
 
 
 def test_failure_outside_the_users_code_is_sent(tenure_local: tenure.Coordinator, events: list[Any]) -> None:
-    tenure.job(tenure_local, "job", each=lambda run, after: [1.5], once_per="run")(print).run("a")
+    job = tenure.job(tenure_local, "job")(print)
+    job.submit("a")
+    # The run dates from when the job was a schedule, so it is refused without a call.
+    (run := stored(tenure_local)).origin.single_attempt = True
+    without_loop(JobStorage(tenure_local).save(run))
+    job.run("a")
     assert [(raised(each)[0], tags(each)["run_id"]) for each in events] == [("NonRetryableError", "a")]
 
 

@@ -47,14 +47,12 @@ class Form:
         self.blocking = blocking
         self.released = threading.Event()
 
-    def run(self, coordinator: tenure.Coordinator, function: Any, **options: Any) -> RunState:
-        """Make one attempt of the run with id "a", for a job named "job"."""
+    def run(self, coordinator: tenure.Coordinator, function: Any, id: str = "a", **options: Any) -> RunState:
+        """Make one attempt of a run, for a job named "job"."""
         options.setdefault("backoff", (0, 0))
-        if "each" in options:
-            options.setdefault("once_per", "run")
         if self.blocking:
-            return tenure.job(coordinator, "job", **options)(lambda *args: without_loop(function(*args))).run("a")
-        return asyncio.run(tenure.aio.job(coordinator, "job", **options)(function).run("a"))
+            return tenure.job(coordinator, "job", **options)(lambda *args: without_loop(function(*args))).run(id)
+        return asyncio.run(tenure.aio.job(coordinator, "job", **options)(function).run(id))
 
     async def step(self, run: Any, name: str, do: Any, **options: Any) -> Any:
         if self.blocking:

@@ -26,7 +26,7 @@ from tenure.observe.metrics import JOB_NAMES_MAX, OTHER, STEP_NAMES_MAX
 from tenure.runtime.errors import UsageError
 from tenure.runtime.io_thread import on_io_thread
 from tenure.testing import FakeCoordinator, JobDriver
-from tests.jobs.support_jobs import DAY, QUICK, crash, kill, pages, stepping, stored
+from tests.jobs.support_jobs import DAY, QUICK, crash, kill, stepping, stored
 from tests.observe.support_observers import Form, observing, run_example
 from tests.observe.support_observers import form as form
 from tests.support import eventually
@@ -46,16 +46,17 @@ class Recorder(JobObserver):
         self.failures.append(failure)
 
 
-def test_prometheus_counts_each_item_and_step(tenure_local: tenure.Coordinator, form: Form) -> None:
-    async def job(run: Any, item: int) -> None:
+def test_prometheus_counts_each_attempt_and_step(tenure_local: tenure.Coordinator, form: Form) -> None:
+    async def job(run: Any) -> None:
         async def charge(key: str) -> float:
-            return 1 / item
+            return 1 / int(run.id)
 
         await form.step(run, "charge", charge, key_ttl=DAY)
 
     registry = CollectorRegistry()
     with observing(PrometheusMetrics(registry)):
-        form.run(tenure_local, job, each=pages([0, 1, 2]), item_concurrency=2, backoff=(DAY, DAY))
+        for id in "012":
+            form.run(tenure_local, job, id, backoff=(DAY, DAY))
 
     def value(metric: str, **labels: str) -> float | None:
         return registry.get_sample_value(f"tenure_job_{metric}", {"job_name": "job", **labels})
@@ -92,9 +93,9 @@ def test_schedule_is_observed(tenure_fake: FakeCoordinator) -> None:
 def test_dynamic_names_create_bounded_number_of_series() -> None:
     metrics = MemoryMetrics()
     for number in range(STEP_NAMES_MAX + 3):
-        metrics.on_call_ended(JobCallResult(JobCall("step", "job", "a", None, 1, f"step-{number}"), "done", 0.0))
+        metrics.on_call_ended(JobCallResult(JobCall("step", "job", "a", 1, f"step-{number}"), "done", 0.0))
     for number in range(JOB_NAMES_MAX + 3):
-        metrics.on_call_ended(JobCallResult(JobCall("attempt", f"job-{number}", "a", None, 1), "done", 0.0))
+        metrics.on_call_ended(JobCallResult(JobCall("attempt", f"job-{number}", "a", 1), "done", 0.0))
     assert (metrics.counted("job_steps", step=OTHER), metrics.counted("job_attempts", job_name=OTHER)) == (3, 4)
 
 
@@ -114,14 +115,15 @@ def test_crash_and_doubt_are_not_failures_and_done_step_is_reported_once(tenure_
 
 
 def test_observers_and_on_error_get_the_same_failures(tenure_local: tenure.Coordinator, form: Form) -> None:
-    async def job(run: Any, item: int) -> None:
-        raise tenure.NotDone(retry_after=60) if item == 2 else tenure.NonRetryableError()
+    async def job(run: Any) -> None:
+        raise tenure.NotDone(retry_after=60) if run.id == "2" else tenure.NonRetryableError()
 
     errors: list[BaseException] = []
     with observing(seen := Recorder()):
-        form.run(tenure_local, job, each=pages([1, 2]), on_error=lambda run, error: errors.append(error))
+        for id in "12":
+            form.run(tenure_local, job, id, on_error=lambda run, error: errors.append(error))
     assert [each.error for each in seen.failures] == errors
-    assert [(each.call.item, each.state) for each in seen.failures] == [("1", "failed"), ("2", "waiting")]
+    assert [(each.call.run_id, each.state) for each in seen.failures] == [("1", "failed"), ("2", "waiting")]
 
 
 def test_observer_is_notified_of_failure_that_cannot_be_saved(tenure_local: tenure.Coordinator) -> None:
@@ -204,22 +206,18 @@ def test_log_filter_adds_run_to_application_records(
     async def mail(key: str) -> None:
         log.warning("inside")
 
-    async def job(run: Any, item: int) -> None:
+    async def job(run: Any) -> None:
         await form.step(run, "mail", mail)
         log.warning("after")
 
     monkeypatch.setattr(caplog.handler, "filters", [JobLogFilter()])
-    form.run(tenure_local, job, each=pages([7, 8]), item_concurrency=2)
+    form.run(tenure_local, job)
     log.warning("outside")
-    line = logging.Formatter(
-        "{message} {tenure_job} {tenure_run_id} {tenure_item} {tenure_attempt} {tenure_step}", style="{"
-    )
+    line = logging.Formatter("{message} {tenure_job} {tenure_run_id} {tenure_attempt} {tenure_step}", style="{")
     assert sorted(line.format(each) for each in caplog.records if each.name == "shop") == [
-        "after job a 7 1 -",
-        "after job a 8 1 -",
-        "inside job a 7 1 mail",
-        "inside job a 8 1 mail",
-        "outside - - - - -",
+        "after job a 1 -",
+        "inside job a 1 mail",
+        "outside - - - -",
     ]
 
 

@@ -1,6 +1,6 @@
 """Sample jobs of a small shop for the dashboard tests.
 
-Their history is written directly to the records, but the in-doubt run and the running loop are really executed.
+Their history is written directly to the records, but the in-doubt run and the running one are really executed.
 """
 
 from __future__ import annotations
@@ -48,7 +48,6 @@ def past(
     for back in reversed(range(HISTORY_LENGTH)):
         began, took, node = newest - back * apart_s, takes_s * rng.uniform(0.6, 1.4), rng.choice(NODES)
         run = Summary(run_id(began * 1000), "done", began + took, began, began * 1000, node, 1)
-        run.items = 120 if about.kind == "job" else 0
         history.add(replace(run, state="failed", error=describe(ConnectionError(BANK))) if back in failed else run)
     earlier_ms = (newest - 30 * apart_s) * 1000
     skipped = [Skip(earlier_ms, earlier_ms + 2000 * apart_s, "paused")] if failed else []
@@ -108,21 +107,14 @@ def shop(url: str) -> Iterator[tenure.Coordinator]:
         simulated = ("exchange-rates", "database-backup", "search-index", "sync-inventory", "receipts")
         over = threading.Event()
 
-        @tenure.job(
-            coordinator,
-            "billing",
-            cron="0 0 * * *",
-            each=lambda run, after: range((after or 0) + 1, 121),
-            once_per="run",
-        )
-        def billing(run: Any, customer: int) -> None:
-            if customer == 75:
-                run.step("charge", lambda key: over.wait(600))
+        @tenure.job(coordinator, "billing", cron="0 0 * * *")
+        def billing(run: Any) -> None:
+            run.step("charge", lambda key: over.wait(600))
 
         coordinator.jobs.run_now("billing")
         with billing, idle_worker(coordinator, NODES[0], simulated), idle_worker(coordinator, NODES[2], simulated):
             try:
-                eventually(lambda: coordinator.jobs.item("billing", 75), 60)
+                eventually(lambda: any(run.steps for run in coordinator.jobs.runs("billing")), 60)
                 yield coordinator
             finally:
                 over.set()

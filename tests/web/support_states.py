@@ -95,8 +95,6 @@ class Recorder:
             new += [run for run in found.get("runs", ()) if self._has_news("run", run)]
         for run in new:
             await self._visit(["jobs", name, run["id"]], job={"name": name, "run": run["id"]})
-            if run["items"]:
-                await self._visit(["runs", name, run["id"]], runs={"name": name, "loop": run["id"]})
 
     async def _visit(self, route: list[str], **queries: dict[str, str]) -> Any:
         """Make the requests of one page, and return the body of the first response."""

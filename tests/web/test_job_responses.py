@@ -80,16 +80,6 @@ def test_response_size_does_not_grow_with_open_runs() -> None:
     assert size(9000) == size(1000)
 
 
-def test_loop_is_not_shown_as_done_while_an_item_is_failed(tenure_fake: FakeCoordinator) -> None:
-    job = tenure.job(
-        tenure_fake, "job", each=lambda run, after: [] if after else [1, 2], once_per="run", max_attempts=1
-    )(lambda run, item: 1 / (item - 1))
-    assert job.run("a").state == "done"
-    assert [(run["id"], run["state"]) for run in job_details(tenure_fake)["recent"]] == [("a:1", "failed")]
-    tenure_fake.jobs.cancel("job", "a:1")
-    assert [(run["id"], run["state"]) for run in job_details(tenure_fake)["recent"]] == [("a", "done")]
-
-
 def test_failing_apscheduler_job_is_shown_as_failed(tenure_local: tenure.Coordinator) -> None:
     pytest.importorskip("apscheduler")
     from tenure.integrations.apscheduler import BackgroundScheduler

@@ -14,7 +14,7 @@ import tenure.types
 from tenure.jobs.model.records import Cursor, Duplicate, Intent, Registration, Skip
 from tenure.jobs.storage import JobStorage
 from tenure.runtime.steps import without_loop
-from tests.jobs.support_jobs import pages, states
+from tests.jobs.support_jobs import states
 from tests.support import eventually
 from tests.support.losses import declare_restore, open_incident
 from tests.web.support import ADMIN, VIEWER, serving
@@ -63,7 +63,7 @@ def test_overview_shows_whether_jobs_ran(browser: Browser, busy: str) -> None:
     )
     assert browser.text("#jobs tr").startswith("exchange-rates Every 15 minutes Failed")
     assert browser.run(f'return document.querySelectorAll("{row("exchange-rates")} .strip .bad").length') == 4
-    browser.sees(row("billing"), "At 00:00 every day (UTC)", "Running", " of about 120 items", "web-2:")
+    browser.sees(row("billing"), "At 00:00 every day (UTC)", "Running", "step “charge”", "web-2:")
     browser.sees(row("expire-sessions"), "Every 10 minutes · APScheduler", "OK")
     browser.screen(height=850)
     browser.screenshot("jobs")
@@ -245,38 +245,29 @@ def test_admin_answers_an_incident_and_dismisses_a_duplicate(
     browser.sees("#confirm-text", "No incident is open")
 
 
-def test_admin_handles_finished_items_skipped_times_and_the_doubts_of_an_incident(
+def test_admin_handles_skipped_times_and_the_doubts_of_an_incident(
     browser: Browser, own: tuple[tenure.Coordinator, str]
 ) -> None:
     coordinator, url = own
+    job = tenure.job(coordinator, "job")(lambda run: run.step("charge", str))
 
-    @tenure.job(coordinator, "job", each=pages([1, 2]), once_per="item")
-    def job(run: tenure.jobs.Run, item: int) -> None:
-        if (item, run.attempt) == (1, 1):
-            raise tenure.Cancel("card declined")
-        if (item, run.attempt) == (2, 1):
-            coordinator.jobs.cancel("job", "a")
-        run.step("charge", str)
-
-    def command(place: str, shown: str, *buttons: str, news: str) -> None:
-        browser.run(f"location.hash = '#/jobs/job{place}'")
+    def command(shown: str, *buttons: str, news: str) -> None:
+        browser.run("location.hash = '#/jobs/job'")
         browser.sees("body", shown)
         for button in buttons:
             browser.screenshot("before-" + button.lower().replace(" ", "-"))
             browser.press(button)
         browser.sees("#news", news)
 
-    job.run("a")
+    job.submit_many([("a",), ("b",)])
     without_loop(JobStorage(coordinator).write("job", Cursor(skipped=[Skip(1000, 1000, "missed", reported=True)])))
     browser.open(url, ADMIN)
-    command("", "Skipped times", "Dismiss times", "Dismiss all", news="Dismissed the skipped times")
-    command("/a:2", "If a loop meets it again", "Skip item", "Skip from now on", news="Loops skip a:2")
-    command("/a:1", "card declined", "Retry", "Retry run", news="a:1 will be retried")
-    command("/a:2", "its loop was cancelled", "Retry", "Retry run", news="a:2 will be retried")
+    command("Skipped times", "Dismiss times", "Dismiss all", news="Dismissed the skipped times")
     declare_restore(coordinator.jobs)
+    job.run("a")
     job.run("b")
-    command("", "2 runs because of lost writes", "Mark all as not done", "Repeat step", news="2 runs resolved")
-    assert (states(coordinator), coordinator.jobs.problems()) == ({"a:2": "ready", "a:1": "ready"}, [])
+    command("2 runs because of lost writes", "Mark all as not done", "Repeat step", news="2 runs resolved")
+    assert (states(coordinator), coordinator.jobs.problems()) == ({"a": "ready", "b": "ready"}, [])
 
 
 def test_dashboard_turns_red_on_failure_and_gray_on_outage(browser: Browser, tmp_path: Path) -> None:

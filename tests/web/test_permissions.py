@@ -10,7 +10,6 @@ import pytest
 
 import tenure
 from tenure.jobs import Run
-from tests.jobs.support_jobs import pages
 from tests.web.support import ADMIN, VIEWER, serving
 
 httpx = pytest.importorskip("httpx")
@@ -19,7 +18,7 @@ pytestmark = pytest.mark.shows("L23")
 
 ARGUMENT, RESULT = "private-argument", "private-result"
 PUBLIC = ("/healthz", "/readyz")
-RUNS = [("mail", id) for id in ("done", "failed", "in_doubt", "delayed")] + [("loop", "a"), ("loop", "a:failed")]
+RUNS = [("mail", id) for id in ("done", "failed", "in_doubt", "delayed")]
 
 
 def work(run: Run, outcome: str, *args: object) -> None:
@@ -39,9 +38,6 @@ def site(tenure_local: tenure.Coordinator) -> Iterator[tuple[Any, list[Any]]]:
     for outcome in ("done", "failed", "in_doubt"):
         mail.run(outcome, outcome, ARGUMENT)
     mail.submit("delayed", "done", ARGUMENT, delay=3600)
-    tenure.job(tenure_local, "loop", each=pages(["done", "failed"]), once_per="run", max_attempts=1)(work).run(
-        "a", ARGUMENT
-    )
     with serving(tenure_local) as url, httpx.Client(base_url=url, headers={"X-Tenure": "1"}, timeout=60) as client:
         yield client, list(app(tenure_local, insecure=True).routes)
 
@@ -63,7 +59,7 @@ def test_no_route_shows_arguments_or_results_to_a_viewer(site: tuple[Any, list[A
         if "GET" in route.methods and "." not in route.path and route.path != "/api/events"
     ]
     queries = [{"name": name, "run": id, "prefix": id, "state": "failed" * (id == "failed")} for name, id in RUNS]
-    queries += [{"name": "loop", "loop": "a"}, {"name": "mail", "last_read": ""}, {"name": "mail", "after": "wrong"}]
+    queries += [{"name": "mail", "last_read": ""}, {"name": "mail", "after": "wrong"}]
 
     def read(user: tuple[str, str], where: list[str]) -> str:
         return "".join(
@@ -72,7 +68,7 @@ def test_no_route_shows_arguments_or_results_to_a_viewer(site: tuple[Any, list[A
 
     # The admin goes first, so that the shared caches are filled on the admin's behalf.
     as_admin = read(ADMIN, ["/api/job"])
-    assert (as_admin.count(ARGUMENT), as_admin.count(RESULT)) == (6, 4)
+    assert (as_admin.count(ARGUMENT), as_admin.count(RESULT)) == (4, 3)
     assert "private" not in read(VIEWER, paths)
     for text in (ARGUMENT, RESULT):
         assert client.get("/api/runs", params={"prefix": text}, auth=VIEWER).json()["runs"] == []

@@ -18,12 +18,11 @@ import pytest
 import tenure
 from tenure.cli import main
 from tenure.cli.job_admin import jobs as command
-from tenure.cluster.client import rows
 from tenure.core.problems import NO_WORKER_S
 from tenure.jobs.admin import status as job_status
 from tenure.jobs.admin.health import PROBLEM_KINDS
 from tenure.jobs.model.records import LATE_AFTER_S, Duplicate, Intent, Registration
-from tenure.jobs.storage import JobStorage, capacity
+from tenure.jobs.storage import JobStorage
 from tenure.runtime.steps import without_loop
 from tenure.testing import FakeCoordinator, JobDriver
 from tests.jobs.support_schedules import PERIOD, Timeline
@@ -155,15 +154,6 @@ def skipped_time(fake: FakeCoordinator, stack: ExitStack) -> None:
         driver.advance(0)
 
 
-def items_that_would_not_fit_twice(fake: FakeCoordinator, stack: ExitStack) -> None:
-    stack.enter_context(mock.patch.object(rows, "RECORDS_MAX_BYTES", 20_000))
-    job = tenure.job(fake, NAME, each=lambda run, after: [] if after else [run.id], once_per="item")(lambda *_: None)
-    for number in range(100):
-        assert job.run(number).state == "done"
-        if without_loop(capacity.shares_used(JobStorage(fake)))[NAME] > 0.5:
-            break
-
-
 # Maps each situation to its setup function and the expected number of affected runs or calls per kind of problem.
 SITUATIONS: dict[str, tuple[Callable[[FakeCoordinator, ExitStack], None], dict[str, int]]] = {
     "healthy": (healthy, {}),
@@ -181,7 +171,6 @@ SITUATIONS: dict[str, tuple[Callable[[FakeCoordinator, ExitStack], None], dict[s
     "keeps failing": (run_that_keeps_failing, {"retrying": 1}),
     "damaged record": (damaged_record, {"unreadable": 1}),
     "skipped time": (skipped_time, {"skipped": 1}),
-    "half of the share": (items_that_would_not_fit_twice, {"storage_nearly_full": 1}),
 }
 
 

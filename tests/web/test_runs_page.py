@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
-from uuid import UUID
 
 import pytest
 
@@ -14,7 +11,6 @@ import tenure
 from tenure.jobs.model.records import Failure, StoredRun
 from tenure.jobs.storage import JobStorage
 from tenure.runtime.steps import without_loop
-from tests.jobs.support_jobs import Service, pages
 from tests.support import eventually
 from tests.web.support import ADMIN, VIEWER, serving
 from tests.web.support_browser import Browser
@@ -127,54 +123,6 @@ def test_scheduled_run_is_started_and_its_missing_result_supplied(browser: Brows
     assert (job.run("a").state, got) == ("done", ["CH_1"])
 
 
-def test_parallel_items_share_one_progress_bar(browser: Browser, site: Site) -> None:
-    coordinator, url = site
-    items: list[Any] = [(UUID(int=number), "eu") for number in range(1, 10)]
-    over = threading.Event()
-
-    @tenure.job(coordinator, "billing", each=pages(items), once_per="run", item_concurrency=3)
-    def billing(run: Any, item: Any) -> None:
-        run.step("charge", lambda key: item in items[:4] or over.wait(600))
-
-    with billing:
-        try:
-            billing.submit("night")
-            browser.open(url, VIEWER)
-            browser.sees("#jobs", " items", "3 in progress")
-            browser.screenshot("parallel-list")
-            browser.press("billing")
-            browser.sees("#open", *(f'night:["{key}","eu"]' for key, _ in items[4:7]))
-            browser.press("night")
-            browser.sees("#details", "3 running")
-            assert browser.run("return document.querySelectorAll('#details progress').length") == 1
-            browser.screenshot("parallel")
-        finally:
-            over.set()
-
-
-@pytest.mark.shows("L13")
-def test_loop_with_failed_items_is_not_shown_as_done(browser: Browser, site: Site) -> None:
-    coordinator, url = site
-
-    @tenure.job(coordinator, "billing", each=pages(range(30), 30), once_per="item")
-    def billing(run: Any, invoice: int) -> None:
-        if invoice % 10 == 7:
-            raise tenure.NonRetryableError("the card was declined")
-
-    billing.run("night")
-    browser.open(url, ADMIN)
-    browser.press("Show all")
-    browser.sees("#recent", "Items failed", "27 done, 3 failed")
-    browser.screenshots("loop")
-    browser.press("night:7")
-    browser.sees("#details", "the card was declined", "Loop night")
-    browser.screenshot("item")
-    browser.press("Cancel run")
-    browser.press("Cancel item")
-    browser.sees("#recent", "27 done, 2 failed, 1 cancelled")
-    browser.screenshot("cancelled-item")
-
-
 HOSTILE = ["<img src=x onerror=alert(1)>", "</code><script>alert(2)</script>", "\u202eevil\ud800", "w" * 3000]
 
 
@@ -200,33 +148,31 @@ def test_only_an_admin_sees_arguments_and_results_and_only_as_text(browser: Brow
     assert "alert(2)" not in browser.driver.page_source
 
 
-@pytest.mark.shows("L12", "L13")
-def test_customer_that_a_loop_never_saw_is_explained_and_billed_by_a_rerun(browser: Browser, site: Site) -> None:
+@pytest.mark.shows("L13")
+def test_failed_run_of_one_night_is_found_and_cancelled(browser: Browser, site: Site) -> None:
     coordinator, url = site
-    customers, bank = [number for number in range(1, 62) if number != 5], Service()
-    job = tenure.job(coordinator, "billing", each=pages(customers, 100), once_per="run")(
-        lambda run, customer: run.step("charge", lambda key: bank.charge(customer, key))
-    )
-    job.run("monday")
+    job = tenure.job(coordinator, "bill", max_attempts=1)(lambda run: 1 / 0)
+    job.submit_many((f"{night}:{number}",) for night in ("monday", "tuesday") for number in range(30))
+    for id in ("monday:7", "tuesday:7"):
+        job.run(id)
     browser.open(url, ADMIN)
-    browser.press("billing")
+    browser.press("Show all")
+    browser.sees("#job-title", "bill")
+    browser.screenshot("children")
     browser.press("Find a run")
-    browser.press("60 items")
     browser.sees("#run-pages", "Page 1")
     browser.press("Next")
     browser.sees("#run-pages", "Page 2")
     assert browser.run("return get('found-runs').children.length") == 10
     browser.type("/")
-    browser.type("5")
-    browser.sees("#remark", "Run monday never saw item 5, because each= did not return it")
+    browser.type("tue")
+    browser.press("Failed")
+    eventually(lambda: browser.run("return get('found-runs')?.children.length") == 1, 60)
     browser.screenshots("find")
-    customers.insert(4, 5)
-    browser.press("← billing")
-    browser.press("monday")
-    browser.press("Rerun")
-    browser.press("Process missing items")
-    browser.sees("#news", "will process the items that it missed")
-    assert (job.run("monday").items, bank.effects) == (61, dict.fromkeys(range(1, 62), 1))
+    browser.press("tuesday:7")
+    browser.press("Cancel run")
+    browser.press("Cancel permanently")
+    browser.sees("#news", "Run tuesday:7 is cancelled")
 
 
 def test_skipped_time_is_made_up(browser: Browser, site: Site) -> None:

@@ -82,6 +82,7 @@ class Program:
         given: expressions that replace the page's definitions of these names.
         request: for a lock in a web application, the expression that makes one request.
         replicas: one more than can work at a time.
+        child: the job whose runs the declaration submits, and which does the work.
     """
 
     name: str
@@ -89,6 +90,7 @@ class Program:
     given: Mapping[str, str] = field(default_factory=dict)
     request: str = ""
     replicas: int = 2
+    child: str = ""
 
     @property
     def kind(self) -> str:
@@ -121,7 +123,7 @@ class Program:
             return f"def locked():\n{body}\nrepeat(locked)"
         owner = ast.unparse(declaration.call.func).partition(".")[0]
         service = declaration.decorated.name if declaration.decorated else ast.unparse(declaration.call)
-        return f"serve({service}, {owner}, coordinator)"
+        return f"serve([{service}, {self.child}], {owner}, coordinator)"
 
 
 class _ReplaceWork(ast.NodeTransformer):

@@ -66,7 +66,6 @@ class Replica:
             "serve": serve,
             "repeat": repeat,
             "post": lambda app, route: TestClient(app).post(app.url_path_for(route.__name__, item=1)),
-            "one_item": one_item,
             "tell": self._ask,
         }
         exec(compile(source, "program", "exec", dont_inherit=True), names)
@@ -134,19 +133,16 @@ def configure() -> None:
     vars(smtplib).update(SMTP=MagicMock())
     shop = MagicMock(app=FastAPI(), jobs=starlette.Tenure())
     shop.list_tenants = shop.tenants_in = lambda *_: ["acme", "globex"]
-    shop.customers = one_item
+    shop.customers = lambda: [1]
+    shop.Stock.objects.values_list.return_value = [1]
     shop.sql = lambda *_: ["acme"]
     shop.CUSTOMERS = [1]
     shop.get_session = lambda: shop.session
     sys.modules.update(dict.fromkeys(READERS_MODULES, shop))
 
 
-def one_item(run: object, after: object) -> list[int]:
-    return [] if after else [1]
-
-
-def serve(service: Any, owner: object, coordinator: tenure.Coordinator) -> None:
-    """Run a service until SIGTERM, in the way of the framework whose decorator has declared it."""
+def serve(services: list[Any], owner: object, coordinator: tenure.Coordinator) -> None:
+    """Run services until SIGTERM, in the way of the framework whose decorator has declared them."""
 
     async def lifespan(application: starlette.Tenure) -> None:
         async with application.lifespan():
@@ -160,10 +156,10 @@ def serve(service: Any, owner: object, coordinator: tenure.Coordinator) -> None:
     elif owner is not tenure:
         with contextlib.suppress(SystemExit):
             execute_from_command_line(["manage.py", "tenure", "work"])
-    elif inspect.iscoroutinefunction(service.close):
-        asyncio.run(tenure.aio.serve(coordinator, service))
+    elif inspect.iscoroutinefunction(services[0].close):
+        asyncio.run(tenure.aio.serve(coordinator, *services))
     else:
-        tenure.serve(coordinator, service)
+        tenure.serve(coordinator, *services)
 
 
 def repeat(call: Callable[[], object], pause_s: float = 1) -> None:

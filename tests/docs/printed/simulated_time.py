@@ -121,7 +121,7 @@ class Thread(threading.Thread):
     def _bootstrap(self) -> None:
         self._first.turn.acquire()
         try:
-            super()._bootstrap()  # type: ignore[misc]
+            super()._bootstrap()  # type: ignore[misc]  # the type stubs omit this private method
         finally:
             self._is_running = False
             scheduler.run_next()

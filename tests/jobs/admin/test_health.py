@@ -7,7 +7,6 @@ import logging
 import threading
 from collections.abc import Callable, Iterator
 from typing import Any
-from unittest import mock
 
 import pytest
 
@@ -18,13 +17,12 @@ from tenure.core.problems import NO_WORKER_S
 from tenure.jobs import Run
 from tenure.jobs.admin import health
 from tenure.jobs.admin.status import read_status
-from tenure.jobs.model.logs import FAILURE_ERROR_EVERY_S
+from tenure.jobs.model.logs import FAILURE_PERIOD_S
 from tenure.jobs.model.records import LATE_AFTER_S, Duplicate, Intent
 from tenure.jobs.storage import JobStorage, queues
-from tenure.jobs.storage.access import BackendAccess
 from tenure.runtime.steps import without_loop
 from tenure.testing import Crash, FakeCoordinator, JobDriver
-from tests.jobs.support_jobs import DAY, crash, kill, pages, states, stepping
+from tests.jobs.support_jobs import DAY, crash, kill, states, stepping
 from tests.jobs.support_schedules import KINDS, NEVER, PATIENCE_S, PERIOD, Timeline, periodic, problem_ids
 from tests.support import eventually
 
@@ -101,13 +99,6 @@ def test_failed_run_is_a_problem_even_if_later_runs_succeed(tenure_fake: FakeCoo
         assert problem_ids(tenure_fake) == []
 
 
-def test_failed_item_is_a_problem_although_its_loop_is_done(tenure_fake: FakeCoordinator) -> None:
-    job = tenure.job(tenure_fake, "job", each=pages([0, 1]), once_per="run", max_attempts=1)(lambda run, item: 1 / item)
-    with JobDriver(job, raise_errors=False) as driver:
-        assert driver.run("a").state == "done"
-        assert "Run a:0 has failed" in stable_problem(tenure_fake, driver.advance, "job:failed")
-
-
 def test_run_in_doubt_is_a_problem_until_it_is_resolved(tenure_fake: FakeCoordinator) -> None:
     with JobDriver(stepping(tenure_fake, str), Crash("after")) as driver:
         driver.run("a")
@@ -130,19 +121,6 @@ def test_run_that_keeps_failing_is_a_problem_until_it_succeeds(tenure_fake: Fake
         divisor[0] = 1
         driver.advance(20)
         assert problem_ids(tenure_fake) == []
-
-
-@pytest.mark.full
-def test_items_that_keep_failing_are_a_problem_until_the_service_returns(tenure_fake: FakeCoordinator) -> None:
-    divisor = [0]
-    job = tenure.job(tenure_fake, "job", each=pages(range(12), 12), once_per="item", late_after=LATE_S)
-    with JobDriver(job(lambda run, item: 1 / divisor[0]), raise_errors=False) as driver:
-        driver.run("a")
-        driver.advance(LATE_S + 1)
-        assert "job:retrying" in problem_ids(tenure_fake)
-        divisor[0] = 1
-        driver.advance(120)
-        assert (problem_ids(tenure_fake), states(tenure_fake)) == ([], {})
 
 
 def test_run_that_keeps_killing_its_worker_is_a_problem(tenure_fake: FakeCoordinator) -> None:
@@ -316,13 +294,14 @@ def test_runs_behind_full_slots_are_healthy_until_they_are_late(tenure_local: te
         assert ids_after(tenure_local, LATE_AFTER_S + 1) == ["job:overdue"]
 
 
-def test_long_loop_with_progress_is_healthy(tenure_fake: FakeCoordinator) -> None:
+def test_long_run_with_progress_is_healthy(tenure_fake: FakeCoordinator) -> None:
     seen: list[str] = []
 
-    @tenure.job(tenure_fake, "job", each=pages(range(4)), once_per="run", late_after=LATE_S, lease_time=3600)
-    def job(run: Run, item: int) -> None:
-        run.step("work", lambda key: tenure_fake.clock.advance(LATE_S / 2))
-        seen.extend(problem_ids(tenure_fake))
+    @tenure.job(tenure_fake, "job", late_after=LATE_S, lease_time=3600)
+    def job(run: Run) -> None:
+        for number in range(4):
+            run.step(f"work-{number}", lambda key: tenure_fake.clock.advance(LATE_S / 2))
+            seen.extend(problem_ids(tenure_fake))
 
     with JobDriver(job) as driver:
         assert driver.run("a").state == "done"
@@ -364,7 +343,7 @@ def test_first_failure_is_logged_as_an_error_and_an_outage_causes_no_flood(
         assert errors(caplog) == ["job.failing name=job id=a attempts=1 error=KeyError: 'a'"]
         assert caplog.records[-1].exc_info
         job.submit_many([(number,) for number in range(10)])
-        driver.advance(FAILURE_ERROR_EVERY_S - 1)
+        driver.advance(FAILURE_PERIOD_S - 1)
         assert len(errors(caplog)) == 1
         driver.run("bug")
         assert "ZeroDivisionError" in errors(caplog)[1]
@@ -390,40 +369,3 @@ def test_doubt_names_its_cause(tenure_fake: FakeCoordinator, caplog: pytest.LogC
     (problem,) = tenure_fake.jobs.problems()
     for text in (problem.message, tenure_fake.jobs.run("job", "a").error, errors(caplog)[-1]):
         assert f"'send' may or may not have happened. Cause: {cause}" in str(text)
-
-
-@pytest.mark.shows("L25")
-@pytest.mark.full
-def test_outage_leaves_few_doubts_in_a_loop(tenure_fake: FakeCoordinator) -> None:
-    until, sent = tenure_fake.clock.now() + 60, list[int]()
-
-    def send(item: int) -> None:
-        if tenure_fake.clock.now() < until:
-            raise ConnectionRefusedError
-        sent.append(item)
-
-    job = tenure.job(tenure_fake, "job", each=pages(range(300), 100), once_per="run")
-    with JobDriver(job(lambda run, item: run.step("send", lambda key: send(item))), raise_errors=False) as driver:
-        driver.run("a")
-        driver.advance(121)
-        doubts = list(states(tenure_fake).values())
-        assert (set(doubts), problem_ids(tenure_fake)) == ({"in_doubt"}, ["job:in_doubt"])
-        assert 10 <= len(doubts) <= 20
-        for id in states(tenure_fake):
-            tenure_fake.jobs.resolve("job", id, done=False)
-        driver.advance(61)
-        assert (sorted(sent), problem_ids(tenure_fake)) == (list(range(300)), [])
-
-
-@pytest.mark.shows("L25")
-@pytest.mark.full
-def test_driver_needs_only_a_few_requests_for_each_failing_item(tenure_fake: FakeCoordinator) -> None:
-    job = tenure.job(tenure_fake, "job", each=pages(range(300), 100), once_per="run", max_attempts=1)
-    with (
-        JobDriver(job(lambda run, item: 1 / 0), raise_errors=False) as driver,
-        mock.patch.object(BackendAccess, "_call", autospec=True, side_effect=BackendAccess._call) as requests,
-    ):
-        driver.run("a")
-        driver.advance(3600)
-    assert list(states(tenure_fake).values()) == ["failed"] * 300
-    assert 300 < requests.call_count < 300 * 10

@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import replace
 from typing import Any
 
 import pytest
 
-from tenure.jobs.admin.health import findings
+from tenure.jobs.admin.health import BACKLOG_MAX_S, findings
 from tenure.jobs.admin.status import JobStatus
 from tenure.jobs.model.records import (
     Control,
     Cursor,
     Execution,
     JobHistory,
-    LoopItem,
-    Origin,
     Owner,
     Pause,
     Registration,
@@ -34,7 +33,6 @@ WORKER = WorkerRecord(OWNER, "web-1", {"job": 1})
 JOB = Registration("job", "job")
 SCHEDULE = replace(JOB, times="every 10 s")
 PAUSED = Control([Pause(1)])
-ITEM = LoopItem(1, "loop", "run")
 
 
 def ago_ms(seconds: float) -> int:
@@ -59,6 +57,15 @@ def delayed(age: float, due_in: float) -> StoredRun:
 
 def waiting(**work: Any) -> StoredRun:
     return ready(1, state="waiting", wake_at=NOW + 1, error="OSError: down", work=Work(**work))
+
+
+def child(age: float, **fields: Any) -> StoredRun:
+    return ready(age, parent="job/run/parent/a", **fields)
+
+
+def due_again(age: float, **work: Any) -> StoredRun:
+    """Return a child whose next attempt has been waiting behind the backlog."""
+    return child(age, state="waiting", wake_at=NOW - age, work=Work(**work))
 
 
 def schedule(due: float, *runs: StoredRun, about: Registration = SCHEDULE, **facts: Any) -> JobStatus:
@@ -87,10 +94,6 @@ CASES: dict[str, tuple[JobStatus, dict[str, str]]] = {
     "patient by its own setting": (job(ready(3599), running(3599), about=replace(JOB, late_after=3600)), {}),
     "delayed": (job(delayed(9000, -599)), {}),
     "delayed and late": (job(delayed(9000, -601)), {"overdue": "601 s"}),
-    "late retry of an item": (
-        job(ready(601, item=ITEM, work=Work(failing_since=NOW - 700))),
-        {"overdue": "Retries are slowed down"},
-    ),
     "paused": (job(ready(9000), waiting(failing_since=1.0), control=PAUSED, workers=[], outbox=(1, 1.0)), {}),
     "just resumed": (job(ready(9000), control=Control([Pause(1, ago_ms(119))]), workers=[]), {}),
     "no slot of a limit": (job(waiting(no_slot_since=NOW - 599)), {}),
@@ -98,6 +101,34 @@ CASES: dict[str, tuple[JobStatus, dict[str, str]]] = {
     "a slot at last": (job(running(300, work=Work(no_slot_since=NOW - 800))), {}),
     "in the outbox": (job(outbox=(2, NOW - 599)), {}),
     "late in the outbox": (job(outbox=(2, NOW - 601)), {"overdue": "2 submitted runs are still in the table"}),
+    # The backlog of a parent.
+    "children behind a busy one": (job(child(9000), running(599)), {}),
+    "children between two runs": (job(child(9000), history=finished(599, None)), {}),
+    "children that stand still": (job(child(9000), history=finished(601, None)), {"overdue": "not starting runs"}),
+    "children behind a hung one": (job(child(9000), running(601)), {"overdue": "busy", "too_long": "601 s"}),
+    "children that take a day": (job(child(BACKLOG_MAX_S), running(1)), {}),
+    "children that take longer": (job(child(BACKLOG_MAX_S + 1), running(1)), {"overdue": "Add workers"}),
+    "children that may take longer": (job(child(90_000), running(1), about=replace(JOB, late_after=90_000)), {}),
+    "child that failed once": (
+        job(due_again(9000, attempts=1, failing_since=NOW - 9000), history=finished(1, None)),
+        {},
+    ),
+    "child that found no slot": (job(due_again(9000, no_slot_since=NOW - 9000), history=finished(1, None)), {}),
+    "children that find no slot": (job(due_again(9000, no_slot_since=NOW - 9000), running(1)), {"overdue": "Limit"}),
+    "child that keeps failing alone": (
+        job(due_again(1, attempts=3, failing_since=NOW - 601), history=finished(1, None)),
+        {"retrying": "Run a keeps failing"},
+    ),
+    "children in an outage": (
+        job(
+            due_again(9000, attempts=1, failing_since=NOW - 9000),
+            due_again(5, attempts=1, failing_since=NOW - 5),
+            child(9000),
+            running(1),
+            unread=Counter(waiting=99_998),
+        ),
+        {"retrying": "100000 runs keep failing"},
+    ),
     # Late schedules.
     "schedule behind a long run": (schedule(599, running(45)), {}),
     "schedule late behind a long run": (schedule(601, running(45)), {"overdue": "earlier run is still in progress"}),
@@ -138,8 +169,6 @@ CASES: dict[str, tuple[JobStatus, dict[str, str]]] = {
     "within its timeout": (job(running(3599), about=replace(JOB, timeout=3600)), {}),
     "beyond its timeout": (job(running(3601), about=replace(JOB, timeout=3600)), {"too_long": "3601 s"}),
     "timeout suspended by a limit": (job(running(599), about=replace(JOB, timeout=30)), {}),
-    "loop with a busy item": (job(running(9000, origin=Origin(loop=True)), running(1, item=ITEM)), {}),
-    "loop without progress": (job(running(601, origin=Origin(loop=True))), {"too_long": "601 s"}),
     # Failures.
     "short outage": (job(waiting(failing_since=NOW - 599)), {}),
     "long outage": (job(waiting(failing_since=NOW - 601)), {"retrying": "keeps failing: OSError"}),

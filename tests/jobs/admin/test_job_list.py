@@ -16,7 +16,7 @@ import tenure
 from tenure.integrations import _listing
 from tenure.jobs.admin import api as admin
 from tenure.testing import FakeCoordinator, JobDriver
-from tests.jobs.support_jobs import DAY, pages
+from tests.jobs.support_jobs import DAY
 from tests.support import eventually
 
 pytestmark = [pytest.mark.quick, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
@@ -165,25 +165,18 @@ def test_asyncio_scheduler_handles_run_now_and_unregisters_removed_job(
     asyncio.run(main())
 
 
-def test_progress_of_a_scheduled_loop_is_shown_and_a_waiting_run_does_not_block_later_ones(
-    tenure_fake: FakeCoordinator,
-) -> None:
-    ids: list[str] = []
+def test_waiting_run_does_not_block_later_scheduled_ones(tenure_fake: FakeCoordinator) -> None:
+    errors = [OSError("no database")]
 
-    def items(run: Any, after: Any) -> list[int]:
-        ids.append(run.id)
-        if after == 2 and run.id == ids[0]:
-            raise OSError("no database")
-        return pages([1, 2, 3])(run, after)
+    @tenure.job(tenure_fake, "job", every=HOUR, backoff=(DAY, DAY))
+    def job(run: Any) -> None:
+        if errors:
+            raise errors.pop()
 
-    with JobDriver(
-        tenure.job(tenure_fake, "job", every=HOUR, each=items, once_per="run", backoff=(DAY, DAY))(print),
-        raise_errors=False,
-    ) as driver:
+    with JobDriver(job, raise_errors=False) as driver:
         driver.advance(2 * HOUR)
     state = tenure_fake.jobs.state("job")
-    assert [run.outcome for run in state.runs] == ["completed", "waiting"]
-    assert ([run.after for run in state.open], state.error) == ([2], "OSError: no database")
+    assert ([run.outcome for run in state.runs], state.error) == (["completed", "waiting"], "OSError: no database")
 
 
 @pytest.mark.parametrize("command", ["state", "pause", "resume", "run_now"])
@@ -198,20 +191,22 @@ def test_unknown_name_is_refused(
 
 def test_requested_run_is_stopped_by_new_pause_but_not_by_second_request() -> None:
     fake = FakeCoordinator()
-    commands: list[Any] = [fake.jobs.run_now, fake.jobs.pause, str, str, str, str]
+    commands: list[Any] = [fake.jobs.run_now, fake.jobs.pause, str, str]
 
-    @tenure.job(fake, "job", every=DAY, each=pages([1, 2, 3]), once_per="run")
-    def job(run: Any, item: int) -> None:
+    @tenure.job(fake, "job", every=DAY, backoff=(0, 0))
+    def job(run: Any) -> None:
         commands.pop(0)("job")
         fake.clock.advance(1)
+        if len(commands) >= 2:
+            raise OSError("try again")
 
-    with fake, JobDriver(job) as driver:
+    with fake, JobDriver(job, raise_errors=False) as driver:
         fake.jobs.pause("job")
         fake.jobs.run_now("job")
         driver.advance(0)
-        assert [run.after for run in fake.jobs.state("job").open] == [2]
+        assert [run.attempts for run in fake.jobs.state("job").open] == [2]
         driver.advance(HOUR)
-        assert (len(commands), fake.jobs.state("job").requested, fake.jobs.problems()) == (4, True, [])
+        assert (len(commands), fake.jobs.state("job").requested, fake.jobs.problems()) == (2, True, [])
         fake.jobs.resume("job")
         driver.advance(0)
         assert [run.outcome for run in fake.jobs.state("job").runs] == ["completed"] * 2

@@ -1,4 +1,4 @@
-"""Tests for finding runs and items with their details, and for what is said about those that do not exist."""
+"""Tests for finding and counting runs, with their details."""
 
 from __future__ import annotations
 
@@ -15,10 +15,8 @@ from tenure.jobs import NonRetryableError, Run, sweep
 from tenure.jobs.admin import search
 from tenure.jobs.storage import JobStorage
 from tenure.runtime.steps import without_loop
-from tenure.testing import FakeCoordinator, JobDriver
-from tests.jobs.support_jobs import QUICK, pages, stored, sweep_now
-from tests.jobs.test_lost_writes import Backup
-from tests.jobs.test_sweep import EXPIRED, RETENTION, both_identities
+from tenure.testing import FakeCoordinator
+from tests.jobs.support_jobs import QUICK, stored, sweep_now
 from tests.jobs.test_sweep import fake as fake
 from tests.stores.support_servers import Postgres
 from tests.support import eventually
@@ -35,12 +33,8 @@ def ids(coordinator: tenure.Coordinator, name: str | None = "job", **filters: An
             return found
 
 
-def remark_on(fake: FakeCoordinator, item: str) -> str:
-    return str(without_loop(search.remark_on_item(JobStorage(fake), "job", item, None)))
-
-
-def declined(run: Run, item: Any) -> None:
-    if item == 13:
+def declined(run: Run, customer: int) -> None:
+    if customer == 13:
         raise NonRetryableError("the card was declined")
 
 
@@ -99,40 +93,6 @@ def test_runs_are_found_by_prefix_and_state(coordinator: tenure.Coordinator) -> 
 
 
 @pytest.mark.quick
-@pytest.mark.shows("L13")
-@both_identities
-def test_items_are_found_by_loop_and_prefix(fake: FakeCoordinator, once_per: Any) -> None:
-    for id, items in (("mon", [1, 12, 13, 20]), ("tue", [14, 15])):
-        tenure.job(fake, "job", each=pages(items), once_per=once_per)(declined).run(id)
-        fake.clock.advance(5)
-    assert sorted(ids(fake, loop="mon")) == ["mon:1", "mon:12", "mon:13", "mon:20"]
-    assert sorted(ids(fake, loop="tue")) == ["tue:14", "tue:15"]
-    assert ids(fake, loop="mon", state="failed") == ["mon:13"]
-    assert ids(fake, prefix="1") == ["mon:1", "mon:12", "mon:13", "tue:14", "tue:15"]
-    assert ids(fake, prefix="1", loop="tue") == ["tue:14", "tue:15"]
-    assert ids(fake, prefix="mon:20") == ["mon:20"]
-    assert ids(fake) == ["mon:13", "mon", "tue"]
-
-
-@pytest.mark.quick
-def test_overlong_id_or_prefix_is_refused(tenure_fake: FakeCoordinator) -> None:
-    jobs, part = tenure_fake.jobs, "a" * 255
-    tenure.job(tenure_fake, "job", each=pages([part]), once_per="run")(lambda run, item: None).run(part)
-    longest = f"{part}:{part}"
-    assert jobs.run("job", longest).state == "done"
-    with pytest.raises(tenure.UsageError, match="has 512 characters"):
-        jobs.run("job", longest + ":")
-    with pytest.raises(tenure.UsageError, match="has 512 characters"):
-        jobs.find("job", prefix=longest + ":")
-
-
-def test_tuple_item_is_found_by_its_start(fake: FakeCoordinator) -> None:
-    tenure.job(fake, "job", each=pages([("05", 17), ("06", 17)]), once_per="item")(declined).run("a")
-    assert ids(fake, prefix='["06",17]') == ['a:["06",17]']
-    assert ids(fake, prefix='["06') == ["a:__06__17…" if fake._backend.limits_records else 'a:["06",17]']
-
-
-@pytest.mark.quick
 def test_page_ends_after_a_bounded_scan(fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(search, "SCAN_MAX", 3)
     job = tenure.job(fake, "job")(print)
@@ -155,58 +115,51 @@ def test_invalid_filter_is_refused(tenure_fake: FakeCoordinator, wrong: dict[str
 
 @pytest.mark.quick
 @pytest.mark.shows("L13")
-@both_identities
-def test_missing_item_is_explained(fake: FakeCoordinator, once_per: Any) -> None:
-    def remark(item: int, loop: str | None = None) -> str | None:
-        return without_loop(search.remark_on_item(JobStorage(fake), "job", str(item), loop))
+def test_open_runs_are_found_among_too_many_with_the_prefix(
+    fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(search, "SCAN_MAX", 3)
+    job = tenure.job(fake, "job")(declined)
+    for night, number in itertools.product(("mon", "tue"), range(5)):
+        job.run(f"{night}:{number}", 13 if number > 1 else 0)
+    assert fake.jobs.find("job", prefix="tue", state="failed").complete
+    assert ids(fake, prefix="tue", state="failed") == ["tue:2", "tue:3", "tue:4"]
 
-    for id, items in (("mon", [1, 2]), ("tue", [1])):
-        job = tenure.job(fake, "job", each=pages(items), once_per=once_per, retention=RETENTION)(declined)
-        job.run(id)
-        fake.clock.advance(5)
-    job.submit("wed")
-    assert remark(1) is remark(1, "mon") is None
-    assert "run tue never saw item 3, because each= did not return it" in str(remark(3))
-    assert "has not reached item 3" in str(remark(3, "wed"))
-    if once_per == "run":
-        assert "run tue never saw item 2" in str(remark(2))
-    else:
-        assert (remark(2), "by another run: mon:1 is done" in str(remark(1, "tue"))) == (None, True)
-    with pytest.raises(tenure.UsageError, match="run mon never saw item 3"):
-        fake.jobs.run("job", "mon:3")
-    fake.clock.advance(EXPIRED)
+
+def survey(coordinator: tenure.Coordinator, prefix: str, after: str | None = None) -> search.Survey:
+    return without_loop(search.survey(JobStorage(coordinator), "job", search.RunQuery(prefix), 1000, after, str))
+
+
+@pytest.mark.shows("L13")
+def test_survey_lists_and_counts_more_runs_than_a_search_reads(coordinator: tenure.Coordinator) -> None:
+    wanted = [f"mon:{number:04}" for number in range(search.SCAN_MAX + 100)]
+    tenure.job(coordinator, "job")(print).submit_many((id,) for id in ["mo", *wanted, "tue:1"])
+    first = survey(coordinator, "mon")
+    second = survey(coordinator, "mon", first.page.next)
+    assert first.counts == second.counts == {"ready": len(wanted)}
+    assert ([run.id for run in first.page.runs + second.page.runs], second.page.next) == (wanted, None)
+
+
+@pytest.mark.quick
+@pytest.mark.shows("L13")
+@pytest.mark.parametrize(
+    ("prefix", "other", "uncertain"),
+    [("n" * 23 + "1", "n" * 23 + "2", 0), ("n" * 24 + "1", "n" * 24 + "2", 2), ("a/", "a@", 2)],
+)
+def test_long_ids_are_matched_exactly_or_reported_as_uncertain(
+    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch, prefix: str, other: str, uncertain: int
+) -> None:
+    job = tenure.job(tenure_fake, "job")(declined)
+    for start in (prefix, other):
+        job.run(start + "d" * 200, 0)
+        job.run(start + "f" * 200, 13)
+        job.submit(start + "r", 0)
+    assert survey(tenure_fake, prefix)[1:] == ({"done": 1, "failed": 1, "ready": 1}, 0)
+    monkeypatch.setattr(sweep, "DETAILS_KEPT", 0)
     sweep_now(job)
-    assert (remark(1), remark(1, "mon")) == (
-        "no run has started item 1 within the job's retention",
-        "run mon was never started, or it has expired with its items",
-    )
-
-
-@pytest.mark.quick
-@pytest.mark.parametrize("typed", ["7", '["may","7"]', '["may"]'])
-def test_item_of_the_wrong_shape_gets_an_example(fake: FakeCoordinator, typed: str) -> None:
-    tenure.job(fake, "job", each=pages([("may", 7)]), once_per="item")(declined).run("mon")
-    assert remark_on(fake, typed) == f'the items of run mon look like ["may",7], but you asked for {typed}'
-    assert "never saw" in remark_on(fake, '["may",8]')
-
-
-@pytest.mark.quick
-def test_missing_item_is_not_blamed_on_each_after_lost_writes(fake: FakeCoordinator) -> None:
-    tenure.job(fake, "job", each=pages([1]), once_per="item")(declined).run("mon")
-    Backup(fake).restore()
-    assert "the store may have lost it" in remark_on(fake, "2")
-
-
-@pytest.mark.quick
-def test_remark_on_a_missing_item_mentions_skipped_times(fake: FakeCoordinator) -> None:
-    with JobDriver(tenure.job(fake, "job", every=10, each=pages([1]), once_per="item")(declined)) as driver:
-        driver.advance(10)
-        assert "skipped time" not in remark_on(fake, "2")
-        fake.jobs.pause("job")
-        driver.advance(10)
-        fake.jobs.resume("job")
-        driver.advance(10)
-    assert "Or it belongs to a skipped time" in remark_on(fake, "2")
+    assert survey(tenure_fake, prefix)[1:] == ({"done": uncertain or 1, "failed": 1, "ready": 1}, uncertain)
+    found = without_loop(search.open_with_prefix(JobStorage(tenure_fake), "job", prefix, str))
+    assert [run.id for run in found] == [prefix + "f" * 200, prefix + "r"]
 
 
 COPY = """

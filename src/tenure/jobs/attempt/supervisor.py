@@ -14,7 +14,7 @@ from tenure.jobs.attempt.calls import error_handler
 from tenure.jobs.attempt.claim import Claim, ClaimLost, EndAttempt, discard
 from tenure.jobs.attempt.invocation import Body, Invocation
 from tenure.jobs.attempt.runners import UNWIND_S, Runner, UserCall
-from tenure.jobs.model.logs import call_of
+from tenure.jobs.model.logs import call_of, limited
 from tenure.jobs.model.records import Work
 from tenure.observe.jobs import CallKind, JobFailure, log_fields, observers
 from tenure.runtime import logs
@@ -169,7 +169,8 @@ class CallSupervisor:
                 job.local.abandoned.add(invocation)
         if hangs:
             invocation.limit_waits.release_slots()
-            log.warning(
+            log.log(
+                limited(logging.WARNING, job.io.shared.failures_logged.add(claim.run, "abandoned")),
                 "job.abandoned name=%s id=%s hung_calls=%d", job.name, claim.run.id, len(job.local.abandoned),
                 extra=log_fields(invocation.observation.call),
             )  # fmt: skip
@@ -215,7 +216,8 @@ class CallSupervisor:
         run = self.claim.run
         with contextlib.suppress(ClaimLost):
             if (failed := await self.call(work, error_handler(exception), "on_error", ON_ERROR_TIMEOUT_S)) is not None:
-                log.error(
+                log.log(
+                    limited(logging.ERROR, job.io.shared.failures_logged.add(run, "on_error", failed.cause)),
                     "job.on_error_failed name=%s id=%s error=%s", job.name, run.id, failed,
                     exc_info=failed.cause, extra=log_fields(failed.call),
                 )  # fmt: skip
