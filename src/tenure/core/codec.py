@@ -29,13 +29,11 @@ class Codec:
 
     Args:
         check_types: whether ``load`` rejects values that do not match their annotations.
-        loaders: functions that load values with particular annotations.
     """
 
-    def __init__(self, kind: Any, *, check_types: bool, loaders: Mapping[Any, _Convert] | None = None) -> None:
+    def __init__(self, kind: Any, *, check_types: bool) -> None:
         self._kind = kind
         self._check_types = check_types
-        self._custom = loaders or {}
         hints = typing.get_type_hints(kind)
         defaults = _defaults(kind)
         converters = {name: self._converters(hints[name]) for name in defaults}
@@ -71,8 +69,6 @@ class Codec:
         """Return the functions that dump and load a value of this type, or None where there is nothing to do."""
         origin = typing.get_origin(hint)
         arguments = typing.get_args(hint)
-        if hint in self._custom:
-            return None, self._custom[hint]
         if origin in (list, tuple):
             dump, load = self._converters(arguments[0])
             if dump is not None:
@@ -90,7 +86,7 @@ class Codec:
         if dataclasses.is_dataclass(hint) or hasattr(hint, "_fields"):
             if hint is self._kind:
                 return self.dump, self.load
-            nested = Codec(hint, check_types=self._check_types, loaders=self._custom)
+            nested = Codec(hint, check_types=self._check_types)
             return nested.dump, nested.load
         if not self._check_types:
             return None, None

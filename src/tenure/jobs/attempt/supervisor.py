@@ -15,6 +15,7 @@ from tenure.jobs.attempt.claim import Claim, ClaimLost, EndAttempt, discard
 from tenure.jobs.attempt.invocation import Body, Invocation
 from tenure.jobs.attempt.runners import UNWIND_S, Runner, UserCall
 from tenure.jobs.model.logs import call_of, limited
+from tenure.jobs.model import states
 from tenure.jobs.model.records import Work
 from tenure.observe.jobs import CallKind, JobFailure, log_fields, observers
 from tenure.runtime import logs
@@ -74,11 +75,11 @@ class CallSupervisor:
     def __init__(self, claim: Claim, runner: Runner) -> None:
         self.claim = claim
         self.runner = runner
-        self.clock = asyncio.get_running_loop().time
+        self._clock = asyncio.get_running_loop().time
         self._give_up_at = self._log_at = math.inf
         self._log_level = logging.INFO
         self._writes = claim.writes
-        self._checked_at = self.clock()
+        self._checked_at = self._clock()
         self._unsuccessful: list[Invocation] = []
 
     def close(self) -> None:
@@ -123,7 +124,7 @@ class CallSupervisor:
                 if self.claim.unsaved:
                     with contextlib.suppress(ClaimLost):
                         await self.claim.save(self.claim.storage)
-                await self.wait(left_s)
+                await self._wait(left_s)
         except BaseException as error:
             # The attempt is treated as if the process had crashed. A coroutine that is being closed must not await.
             invocation.withdraw(lambda: ClaimLost("its attempt was interrupted"))
@@ -140,10 +141,10 @@ class CallSupervisor:
 
     def _time_left(self, invocation: Invocation) -> float:
         """Return the seconds until the call must be abandoned."""
-        now = self.clock()
+        now = self._clock()
         if not self.runner.can_abandon or invocation.finished:
             return math.inf
-        if self.claim.cancellation is not None:
+        if self.claim.cancelled:
             self._give_up_at = min(self._give_up_at, now + CANCEL_GRACE_S)
         if self.claim.is_winding_down() and invocation.hand_back_if_queued():
             return 0.0
@@ -152,8 +153,8 @@ class CallSupervisor:
     async def _abandon(self, invocation: Invocation, started: _Started, call: UserCall) -> None:
         claim = self.claim
         job = self.claim.job
-        if (cancellation := claim.cancellation) is not None:
-            invocation.withdraw(lambda: EndAttempt(cancellation))
+        if claim.cancelled:
+            invocation.withdraw(lambda: EndAttempt(states.cancelled()))
         invocation.expire_if_overdue()
         if not invocation.withdrawn:
             # The call has just returned, or has begun to wait for a ``Limit``, which suspends its timeout.
@@ -174,18 +175,18 @@ class CallSupervisor:
                 "job.abandoned name=%s id=%s hung_calls=%d", job.name, claim.run.id, len(job.local.abandoned),
                 extra=log_fields(invocation.observation.call),
             )  # fmt: skip
-        if hangs and claim.cancellation is None:
+        if hangs and not claim.cancelled:
             started.changed = asyncio.Event()
             await hanging.watch(claim, lambda: self._until_returned(started, CANCEL_POLL_S))
 
     async def _until_returned(self, started: _Started, limit_s: float) -> bool:
         """Wait for at most ``limit_s``, and return whether the call has returned or never will."""
-        until = self.clock() + limit_s
-        while not started.returned and self.runner.alive and (left_s := until - self.clock()) > 0:
+        until = self._clock() + limit_s
+        while not started.returned and self.runner.alive and (left_s := until - self._clock()) > 0:
             await wait_for(started.changed, min(left_s, WAIT_MAX_S))
         return started.returned or not self.runner.alive
 
-    async def wait(self, seconds: float) -> None:
+    async def _wait(self, seconds: float) -> None:
         """Wait for ``claim.changed`` for at most ``seconds``, and watch for a shutdown or a cancellation."""
         await wait_for(self.claim.changed, min(seconds, WAIT_MAX_S))
         self._log_if_stopping()
@@ -237,7 +238,7 @@ class CallSupervisor:
 
     def _log_if_stopping(self) -> None:
         claim = self.claim
-        now = self.clock()
+        now = self._clock()
         if claim.job.local.stopping.is_set() and now >= self._log_at:
             self._log_at = now + STOPPING_LOG_S[1]
             log.log(
@@ -252,7 +253,7 @@ class CallSupervisor:
 
     async def _poll_for_cancel(self) -> None:
         claim = self.claim
-        now = self.clock()
+        now = self._clock()
         # This costs one request for each run, so it is less frequent than the single poll for all other commands.
         interval_s = max(CANCEL_POLL_S, 2 * claim.worker.controls_age_s)
         if claim.writes != self._writes or not self.runner.can_abandon:

@@ -75,7 +75,7 @@ class Viewed(Protocol):
 
 
 class ViewedResource:
-    """Wraps a resource lease that is shared by all items of a loop, so that a single item cannot release it."""
+    """Wraps a resource lease that the worker may keep after a timeout, so that the call cannot release it."""
 
     def __init__(self, lease: LeaseBase) -> None:
         self._lease = lease

@@ -1,1 +1,1 @@
-"""Takes runs, items and scheduled times through their attempts, for a worker or for a waiting caller."""
+"""Takes runs and scheduled times through their attempts, for a worker or for a waiting caller."""

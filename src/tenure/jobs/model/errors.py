@@ -17,9 +17,9 @@ class NotDone(Exception):
     A refused connection is a typical example. Outside a step, raise it to retry the run after ``retry_after``.
 
     Args:
-        retry_after: the minimum delay before the retry, up to one week. In a loop, all items wait. Pass seconds, a
-            ``timedelta`` or the value of an HTTP ``Retry-After`` header. Invalid values are ignored, because raising a
-            different error here would put the step in doubt.
+        retry_after: the minimum delay before the retry, up to one week. Pass seconds, a ``timedelta`` or the value of
+            an HTTP ``Retry-After`` header. Invalid values are ignored, because raising a different error here would put
+            the step in doubt.
     """
 
     retry_after: float | None = None
@@ -32,18 +32,14 @@ class NotDone(Exception):
 
 
 class NonRetryableError(Exception):
-    """Raise this to fail the run without further attempts. In a loop, only the current item fails.
-
-    An operator can still retry the run manually.
-    """
+    """Raise this to fail the run without further attempts. An operator can still retry it manually."""
 
 
 class Cancel(Exception):
-    """Raise this to end a run or a loop's item without success and without an alarm, as for a declined card.
+    """Raise this to end a run without success and without an alarm, as for a declined card.
 
     The message is kept as ``RunState.error``. Raised inside a step, it also says that the call had no effect.
-    A cancelled run is final, and only ``Jobs.retry`` resumes a cancelled item. With ``once_per="run"``, the next run
-    processes the item from the start, as it does every item.
+    A cancelled run is final. To try again, submit a run with another id.
 
     The idea comes from River's ``JobCancel`` and Oban's ``{:cancel, reason}``.
     """

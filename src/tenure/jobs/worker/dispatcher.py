@@ -94,7 +94,7 @@ class JobDispatcher:
         served.attach(self)
         served.job.local.abandoned.changed = lambda: self.backend.loop.post(self._saturation_changed, served)
         self._served.append(served)
-        self._taker.feeds += served.feeds
+        self._taker.feeds.append(served.feed)
         self._keeper.request()
 
     def job_ended(self, served: ServedJob) -> None:
@@ -138,7 +138,7 @@ class JobDispatcher:
         if is_last:
             self._detach()
         with contextlib.suppress(CoordinationError):
-            await self._taker.remove([feed for served in leaving for feed in served.feeds])
+            await self._taker.remove([served.feed for served in leaving])
             for served in leaving:
                 await self.storage.record_history(served.job.name)
             await self.storage.note_departure({each.job.name for each in leaving if each.registered is not None})
@@ -166,8 +166,8 @@ class JobDispatcher:
         # The duty moves with each poll, because a dead worker keeps its part of the ring until its lease has ended.
         return self.is_responsible(f"rescue {self.storage.now() // POLL_S}")
 
-    def check_feeds(self, feeds: Sequence[Feed]) -> None:
-        self._taker.check(feeds)
+    def check_feed(self, feed: Feed) -> None:
+        self._taker.check([feed])
 
     def _attempt_ended(self, claim: Claim) -> None:
         if not self._services.stopped:

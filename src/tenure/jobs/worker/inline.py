@@ -87,20 +87,18 @@ class InlineWorker:
         """Start whatever is due first. Return None if a run has changed, or else the next due time."""
         job = self._job
         storage = self._storage
-        next_at = math.inf
         if job.local.stopping.is_set():
-            return next_at
+            return math.inf
         await storage.refresh_controls()
         await rescue_all(storage, worker, queues.of_state("running", job.name))
         await capacity.recheck(storage)
-        answers = await storage.take([Want("", job.due_queues(kind), job.options.version, 0) for kind in job.run_kinds])
-        for kind, taken in zip(job.run_kinds, answers, strict=True):
-            if (wait_s := taken.next_in_s) <= 0:
-                outcome = await take_turn(job, worker, runner, kind)
-                if outcome.kind in ("attempted", "taken"):
-                    return None
-                wait_s = outcome.again_in_s
-            next_at = min(next_at, storage.now() + wait_s)
+        (taken,) = await storage.take([Want("", job.due_queues(), job.options.version, 0)])
+        if (wait_s := taken.next_in_s) <= 0:
+            outcome = await take_turn(job, worker, runner)
+            if outcome.kind in ("attempted", "taken"):
+                return None
+            wait_s = outcome.again_in_s
+        next_at = storage.now() + wait_s
         if job.options.plan is not None:
             outcome, again_at = await tick(job, worker, runner, self._waiting_since_ms)
             if outcome.kind in ("attempted", "blocked"):
