@@ -5,15 +5,14 @@ from __future__ import annotations
 import argparse
 import math
 import signal
+import statistics
 import sys
 import time
 from contextlib import ExitStack, closing
 from pathlib import Path
 
-from bench.billing import compare
 from bench.peers import install
 from bench.queues.contestant import TENURE, Contestant, Measurement
-from bench.queues.loops import measure_pacing
 from bench.queues.measure import RESUME_WITHIN_S
 from bench.queues.setting import Load
 from bench.report import ROOT, argument_parser, columns, print_line, surroundings
@@ -22,11 +21,12 @@ from tests.system.billing.workers import BACKENDS
 
 LIBRARIES = ("tenure", "procrastinate", "pgqueuer", "dbos")
 PEERS = LIBRARIES[1:]
-DEFAULT_PARTS = ("throughput", "raft", "submit", "loop", "latency")
-PARTS = (*DEFAULT_PARTS, "kill", "billing", "pacing")
+DEFAULT_PARTS = ("throughput", "raft", "submit", "latency")
+PARTS = (*DEFAULT_PARTS, "kill", "brief")
 WORK_S = 0.05
 
-Results = dict[Measurement, dict[str, float]]
+Results = dict[Measurement, dict[str, list[float]]]
+"""The value of each round, by measurement and library."""
 
 DESCRIPTION = """\
 Compares tenure with Procrastinate, pgqueuer and DBOS on a new PostgreSQL server with fsync on. Each measurement has
@@ -37,16 +37,12 @@ its own database, and is taken for all libraries in turn.
               an empty task, one step and 50 ms of work. When DBOS is limited, it polls every 5 ms.
   raft        the same for tenure on three Raft nodes with fsync on
   submit      submits per second from one thread, one at a time and in bulk
-  loop        completed items per second in one tenure loop with an empty step
   latency     the time from calling submit until the run starts on an idle worker
 
 These parts only run if you name them in --parts:
 
   kill        the time from the SIGKILL of a worker until its run starts on another worker
-  billing     items per second in "tests.system.billing --calm", for tenure and DBOS. Both run twelve loops with
-              one item at a time. tenure is also measured with --item-concurrency, which the DBOS application lacks.
-  pacing      one tenure loop with --item-concurrency and 100 ms calls: the fraction of the ideal rate that it
-              reaches, and the accuracy of item_rate
+  brief       only two rows of the throughput: an empty task with the defaults, and one step
 
 Use an otherwise idle machine. The other libraries are installed into build/peers/ if your environment lacks them.
 """
@@ -58,15 +54,14 @@ def parse() -> argparse.Namespace:
     add("--only", nargs="+", choices=LIBRARIES, default=LIBRARIES, metavar="LIBRARY", help=", ".join(LIBRARIES))
     add("--parts", nargs="+", choices=PARTS, default=DEFAULT_PARTS, metavar="PART", help=", ".join(PARTS))
     add("--baseline", type=Path, metavar="PATH", help="also measure this checkout of tenure, which must be built")
-    add("--runs", type=int, default=1000, help="the size of each backlog and of the loop (default 1000)")
+    add("--runs", type=int, default=1000, help="the size of each backlog (default 1000)")
     add("--concurrency", type=int, default=16, help="the equal concurrency, at least 2 (default 16)")
     add("--samples", type=int, default=30, help="number of latency samples (default 30)")
     add("--kills", type=int, default=3, help="number of kills per library (default 3)")
-    add("--items", type=int, default=3000, help="number of items for billing and pacing (default 3000)")
-    add("--item-concurrency", type=int, default=32, metavar="N", help="for billing and pacing (default 32)")
+    add("--rounds", type=int, default=1, help="repeat each measurement, and print medians (default 1)")
     options = parser.parse_args()
-    if options.runs < 10 or min(options.samples, options.kills) < 1 or options.concurrency < 2:
-        parser.error("pass at least 10 runs, 1 sample, 1 kill and a concurrency of 2")
+    if options.runs < 10 or min(options.samples, options.kills, options.rounds) < 1 or options.concurrency < 2:
+        parser.error("pass at least 10 runs, 1 sample, 1 kill, 1 round and a concurrency of 2")
     if options.baseline is not None and not (options.baseline / "src" / "tenure").is_dir():
         parser.error(f"--baseline must be a checkout of tenure, but {options.baseline} has no src/tenure")
     return options
@@ -90,10 +85,10 @@ def plan(options: argparse.Namespace) -> list[Measurement]:
             Measurement("submits/s, one at a time", "submit", runs // 2),
             Measurement("submits/s, in bulk", "submit_many", runs * 2),
         ],
-        "loop": [Measurement(f"items/s, item_concurrency {each}", "loop", runs, Load(each)) for each in (1, width)],
         "latency": [Measurement("submit to start, median", "latency", options.samples)],
         "kill": [Measurement("kill to resume, median", "kill", options.kills, Load(workers=2))],
     }
+    parts["brief"] = [each for each in parts["throughput"] if each.load == Load() or each.load.step]
     return [each for part, measurements in parts.items() if part in options.parts for each in measurements]
 
 
@@ -110,13 +105,13 @@ def measure(server: DurablePostgres, options: argparse.Namespace) -> Results:
             name: stack.enter_context(closing(Contestant(program, checkout, BACKENDS if program == TENURE else ())))
             for name, (program, checkout) in entrants(options).items()
         }
-        for measurement in plan(options):
+        for measurement in plan(options) * options.rounds:
             for name, contestant in contestants.items():
                 if not measurement.applies_to(contestant.program):
                     continue
                 began = time.monotonic()
                 if (value := contestant.measure(measurement, server.new_database())) is not None:
-                    results.setdefault(measurement, {})[name] = value
+                    results.setdefault(measurement, {}).setdefault(name, []).append(value)
                     took = f"took {time.monotonic() - began:.1f} s"
                     print_line(f"{measurement.title}, {name}: {shown(measurement, value)} ({took})", sys.stderr)
     return results
@@ -132,10 +127,15 @@ def shown(measurement: Measurement, value: float) -> str:
     return f"over {RESUME_WITHIN_S:.0f} s" if value == math.inf else f"{value * 1000:.1f} ms"
 
 
+def paired_ratio(own: list[float], other: list[float]) -> float:
+    """Return the median of the ratios within each round, because the machine's speed varies between rounds."""
+    return statistics.median(a / b for a, b in zip(own, other, strict=True))
+
+
 def tables(results: Results, names: list[str]) -> list[str]:
     """Return the lines of the results, followed by tenure's rates as multiples of the others."""
     figures = [
-        [each.title, *(shown(each, row[name]) if name in row else "-" for name in names)]
+        [each.title, *(shown(each, statistics.median(row[name])) if name in row else "-" for name in names)]
         for each, row in results.items()
     ]
     lines = columns(["", *names], figures)
@@ -143,27 +143,20 @@ def tables(results: Results, names: list[str]) -> list[str]:
     own = {each: row["tenure"] for each, row in results.items() if "tenure" in row and is_rate(each)}
     if own and others:
         ratios = [
-            [each.title, *(f"{rate / results[each][name]:.2f}" if name in results[each] else "-" for name in others)]
-            for each, rate in own.items()
+            [
+                each.title,
+                *(
+                    f"{paired_ratio(rates, results[each][name]):.2f}" if name in results[each] else "-"
+                    for name in others
+                ),
+            ]
+            for each, rates in own.items()
         ]
         lines += ["", *columns(["tenure as a multiple of", *others], ratios)]
-    by_kind = {each.kind: rate for each, rate in own.items()}
+    by_kind = {each.kind: statistics.median(rates) for each, rates in own.items()}
     if "submit_many" in by_kind:
         lines += ["", f"submit_many is {by_kind['submit_many'] / by_kind['submit']:.1f} times as fast as submit"]
     return lines
-
-
-def bill(server: DurablePostgres, options: argparse.Namespace) -> dict[str, float]:
-    """Return the items per second of each variant of the billing benchmark."""
-    variants = {name: f"--system={name}" for name in ("tenure", "dbos") if name in options.only}
-    if "tenure" in variants:
-        width = options.item_concurrency
-        variants[f"tenure with item_concurrency={width}"] = f"--item-concurrency={width}"
-    rates = {}
-    for name, variant in variants.items():
-        places = (f"--connect={server.new_database()}", f"--database={server.new_database()}")
-        rates[name] = float(compare.run(variant, "--calm", f"--items={options.items}", *places)["items per second"])
-    return rates
 
 
 def main() -> None:
@@ -174,13 +167,6 @@ def main() -> None:
     with DurablePostgres().running() as server:
         if results := measure(server, options):
             print_line("\n".join(tables(results, list(entrants(options)))))
-        rates = bill(server, options) if "billing" in options.parts else {}
-        for name, rate in rates.items():
-            ratio = f" ({rate / rates['dbos']:.2f} times DBOS)" if name != "dbos" and "dbos" in rates else ""
-            print_line(f"billing items per second, {name}: {rate:.0f}{ratio}")
-        if "pacing" in options.parts and "tenure" in options.only:
-            for line in measure_pacing(server.new_database(), options.items, options.item_concurrency):
-                print_line(f"one loop, {line}")
     print_line("\n".join(f"{name}: {text}" for name, text in about.items()))
 
 

@@ -26,16 +26,16 @@ WITH_STEPS = (TENURE, "bench.queues.with_dbos")
 
 
 class Measurement(NamedTuple):
-    """One row of the table. ``size`` is the number of runs, items, samples or kills."""
+    """One row of the table. ``size`` is the number of runs, samples or kills."""
 
     title: str
-    kind: Literal["complete", "submit", "submit_many", "loop", "latency", "kill"]
+    kind: Literal["complete", "submit", "submit_many", "latency", "kill"]
     size: int
     load: Load = Load()
     on_raft: bool = False
 
     def applies_to(self, program: str) -> bool:
-        if self.on_raft or self.kind == "loop":
+        if self.on_raft:
             return program == TENURE
         return not self.load.step or program in WITH_STEPS
 
@@ -78,10 +78,6 @@ def _measure(program: str, measurement: Measurement, database: str) -> float | N
     _, kind, size, load, on_raft = measurement
     with ExitStack() as stack:
         url = stack.enter_context(_raft_group()) if on_raft else database
-        if kind == "loop":
-            from bench.queues.loops import item_rate
-
-            return item_rate(url, size, load.concurrency or 1)
         reader, writer = (stack.enter_context(end) for end in multiprocessing.Pipe(duplex=False))
         setting = Setting(program, url, load, writer)
         bench = Bench(setting, reader, stack.enter_context(importlib.import_module(program).client(setting)))

@@ -150,8 +150,7 @@ def test_shared_nodes_wait_for_a_worker_that_does_not_run_a_node(group: Group) -
         each.result(30)
 
 
-@pytest.mark.parametrize("loop", [False, True], ids=["runs", "loop"])
-def test_workers_start_no_work_during_a_drain_and_resume_when_the_quorum_is_safe(group: Group, loop: bool) -> None:
+def test_workers_start_no_work_during_a_drain_and_resume_when_the_quorum_is_safe(group: Group) -> None:
     first, second, _ = group.start()
     group.opened.append(worker := tenure.connect(group.addresses, timeout=30))
     calls: list[str] = []
@@ -161,28 +160,25 @@ def test_workers_start_no_work_during_a_drain_and_resume_when_the_quorum_is_safe
         calls.append(key)
         finish.wait(60)
 
-    def function(run: Any, *item: int) -> None:
+    def function(run: Any) -> None:
         run.step("send", send)
 
-    each = (lambda run, after: [1, 2][after or 0 :]) if loop else None
-    with tenure.job(worker, "job", each=each, once_per="run" if each else None, concurrency=1)(function) as job:
+    with tenure.job(worker, "job", concurrency=1)(function) as job:
         job.submit("a")
         eventually(lambda: calls, 30)
-        if not loop:
-            job.submit("b")
+        job.submit("b")
         first.close()
         closing = group.close(second)
         eventually(lambda: drains(worker), 30)
         finish.set()
         eventually(lambda: worker.jobs.run("job", "a").state != "running", 30)
-        unfinished = "a" if loop else "b"
         notified = worker._backend.drain_period()[1]
         eventually(lambda: worker._backend.drain_period()[1] > notified + 0.5, 30, "more notifications have arrived")
-        assert (worker.jobs.run("job", unfinished).state, len(calls)) == ("ready", 1)
+        assert (worker.jobs.run("job", "b").state, len(calls)) == ("ready", 1)
 
         group.join(0)
         closing.result(30)
-        eventually(lambda: worker.jobs.run("job", unfinished).state == "done", 30)
+        eventually(lambda: worker.jobs.run("job", "b").state == "done", 30)
         assert len(calls) == 2
 
 
@@ -224,27 +220,6 @@ def test_workers_are_not_paused_if_another_process_will_take_over_the_shared_nod
     busy.state("taken-over", consistent=True, timeout=30)
     group.close(successor)
     eventually(lambda: drains(busy), 30)
-
-
-def test_direct_run_continues_its_loop_after_a_drain(group: Group, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tenure.jobs.definition.DIRECT_RUN_DRAIN_S", 0.0)
-    first, second, busy = group.start()
-    items: list[int] = []
-
-    @tenure.job(busy, "job", each=lambda run, after: [1, 2][after or 0 :], once_per="run")
-    def job(run: Any, item: int) -> None:
-        items.append(item)
-        if item == 1:
-            first.close()
-            group.close(second)
-            eventually(lambda: drains(busy), 30)
-
-    hold(busy)
-    call = group.pool.submit(job.run, "a")
-    eventually(lambda: items and busy.jobs.run("job", "a").state == "ready", 30)
-    assert items == [1]
-    group.join(0)
-    assert (call.result(30).state, items) == ("done", [1, 2])
 
 
 def test_run_in_progress_can_run_another_job_during_a_drain(group: Group, monkeypatch: pytest.MonkeyPatch) -> None:

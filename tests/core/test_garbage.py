@@ -127,10 +127,6 @@ def step(do: Any, **options: Any) -> Any:
     return function if inspect.iscoroutinefunction(do) else lambda run: run.step("step", do, **options)
 
 
-def three_items(run: object, after: int | None) -> list[int]:
-    return [] if after else [1, 2, 3]
-
-
 def inside(block: Any, function: Callable[[], object]) -> None:
     with block:
         function()
@@ -207,8 +203,6 @@ FAILURES: dict[str, Callable[[Scene], Any]] = {
     "step, lost": lambda s: s.run_job(step(s.lose)),
     "step, timeout": lambda s: s.run_job(step(s.hang), timeout=TIMEOUT_S),
     "step, timeout, async": lambda s: s.run_job(step(s.hang_async), timeout=TIMEOUT_S),
-    "loop, items": lambda s: s.run_job(s.fail, each=three_items, backoff=(0, 0), max_attempts=2),
-    "loop, each": lambda s: s.run_job(s.fail, each=s.fail),
     "schedule": lambda s: s.serve(tenure.scheduled(s.fake, "job", every=0.1)(s.fail)),
     "schedule, async": lambda s: s.serve_async(tenure.aio.scheduled(s.fake, "job", every=0.1)(s.fail_async)),
     "elector": lambda s: tenure.LeaderElector(s.fake).run_if_leader("a", s.fail),

@@ -13,6 +13,7 @@ import pytest
 
 import tenure
 from tenure.core.backend import Write
+from tenure.core.index import TAKE_MAX, Position
 from tenure.core.values import Record
 from tenure.jobs.attempt.steps import idempotency_key
 from tenure.jobs.model import records
@@ -21,14 +22,14 @@ from tenure.jobs.model.times import run_id
 from tenure.jobs.storage import JobStorage, Message, keys, queues
 from tenure.jobs.storage.encoding import decode_run, encode_run
 from tenure.runtime.steps import without_loop
-from tests.formats.job_samples import ITEM, SAMPLES, stored
+from tests.formats.job_samples import RUN, SAMPLES, stored
 from tests.support import eventually
 
 pytestmark = [pytest.mark.quick, pytest.mark.shows("J3")]
 
 ADVICE = "open runs depend on these: see 'Change a format' in docs/contributing.md"
 
-PER_ITEM = dataclasses.replace(ITEM, item=records.LoopItem(4, "night", "item"))
+OPEN = records.StoredRun("night", "b1", 1.5, 2, "in_doubt", wake_at=9.5, job="billing")
 
 each_kind = pytest.mark.parametrize("sample", SAMPLES, ids=lambda sample: type(sample).__name__)
 
@@ -71,11 +72,10 @@ def test_every_stored_sample_survives_a_save(sample: Stored) -> None:
 
 
 def test_idempotency_keys_and_scheduled_run_ids_do_not_change() -> None:
-    assert [idempotency_key(ITEM, "charge", 0), idempotency_key(ITEM, "charge", 1)] == [
-        "d95a249c-b0e8-5803-93e7-38c0ac79013a",
-        "27f930d3-36d2-54a2-9824-2ea3e2439080",
+    assert [idempotency_key(OPEN, "charge", 0), idempotency_key(OPEN, "charge", 1)] == [
+        "5f1dc24f-f83d-5914-bbf7-746432d72800",
+        "32964164-93c6-5ca3-8aca-c5b337da0ebb",
     ], ADVICE
-    assert idempotency_key(PER_ITEM, "charge", 0) == "45781e7f-8fe6-576b-b652-b6b76f806eca", ADVICE
     assert [run_id(1000), run_id(1001)] == ["1970-01-01T00:00:01Z", "1970-01-01T00:00:01.001Z"], ADVICE
 
 
@@ -86,32 +86,27 @@ def test_keys_and_notifications_do_not_change(tenure_local: tenure.Coordinator) 
     hashed = "_" * 24 + "4a99557e4033c3539de2eb65472017cad5f9557f"
     found = {key for key, _ in tenure_local.records.list()}
     assert {"job/about/billing", "job/control/billing", f"job/run/billing/{hashed}"} <= found
-    assert [keys.key_of(ITEM), keys.key_of(PER_ITEM)] == ["job/item/billing/4/night", "job/item/billing/4/"]
     merged = records.Intent(7, "host:1", 5.5, merged=True)
-    assert keys.resolution_key(ITEM, "k2", merged) == "job/resolution/billing/b1/k2/7.merged"
-    assert keys.resolution_key(ITEM, "k2", records.Intent(7, "host:1", 5.5)) == "job/resolution/billing/b1/k2/7"
-    assert keys.run_lease_name(records.StoredRun("night", "b1", 1.5, 2, job="billing")) == "job/billing/night"
-    assert keys.run_lease_name(ITEM) == "job/billing/.item/e0082d0bd77dbc711aad0803a9f90727"
+    assert keys.resolution_key(OPEN, "k2", merged) == "job/resolution/billing/b1/k2/7.merged"
+    assert keys.resolution_key(OPEN, "k2", records.Intent(7, "host:1", 5.5)) == "job/resolution/billing/b1/k2/7"
+    assert keys.run_lease_name(OPEN) == "job/billing/night"
     assert keys.worker_key("job/.worker/0a") == "job/worker/0a"
     assert [*keys.FOLDERS.values(), keys.INCIDENTS] == [
-        f"job/{each}"
-        for each in ("about/", "control/", "cursor/", "history/", "swept/", "slowed/", "control/.incidents")
+        f"job/{each}" for each in ("about/", "control/", "cursor/", "history/", "swept/", "control/.incidents")
     ]
-    assert queues.position_of(ITEM, 9.0) == ("open/in_doubt/billing/item/", 9_500_000, 2, "billing/item")
-    held = replace(ITEM, state="ready", work=replace(ITEM.work, held=True))
-    assert queues.position_of(held, 9.0) == ("open/ready/billing/item/", 2**52 + 1_500_000, 2, "billing/item")
+    assert queues.position_of(OPEN, 9.0) == ("open/in_doubt/billing/", 9_500_000, 2, "job/billing")
+    held = replace(OPEN, state="ready", work=replace(OPEN.work, held=True))
+    assert queues.position_of(held, 9.0) == ("open/ready/billing/", 2**52 + 1_500_000, 2, "job/billing")
     message = Message("cancel", "job/run/billing/night")
     assert str(message) == "cancel,job/run/billing/night"
     assert Message.parse(f"{message},later") == message
 
 
-@pytest.mark.parametrize(
-    ("item", "stub"), [(ITEM, b"done 12 b1"), (PER_ITEM, b"done 12 b1 night")], ids=["run", "item"]
-)
-def test_stubs_do_not_change(item: records.StoredRun, stub: bytes) -> None:
-    assert encode_run(dataclasses.replace(item, state="done", stub=True)) == stub, ADVICE
-    found = decode_run(keys.key_of(item), Record(stub, 1, None))
-    assert (encode_run(found), keys.loop_key(found)) == (stub, "job/run/billing/night")
+@pytest.mark.parametrize(("parent", "data"), [("", b"done 11 b1"), ("job/run/all/night", b"done 11 b1 all/night")])
+def test_outcomes_do_not_change(parent: str, data: bytes) -> None:
+    assert encode_run(replace(RUN, state="done", parent=parent, stub=True)) == data, ADVICE
+    found = decode_run(keys.key_of(RUN), Record(data, 1, None))
+    assert (encode_run(found), found.parent) == (data, parent)
 
 
 @each_kind
@@ -199,3 +194,18 @@ def test_record_below_the_oldest_format_is_refused(sample: Stored) -> None:
     older = json.loads(encode(sample)) | {"format": sample.OLDEST_FORMAT - 1}
     with pytest.raises(Unreadable, match=r"earlier release of tenure, in format \d.*open runs with that release"):
         decode(type(sample), "key", json.dumps(older).encode())
+
+
+@pytest.mark.parametrize("others", [0, TAKE_MAX])
+@pytest.mark.parametrize("kind", ["run", "item"])
+def test_open_run_in_a_queue_of_the_earlier_layout_is_reported(
+    tenure_local: tenure.Coordinator, kind: str, others: int
+) -> None:
+    tenure.job(tenure_local, "billing")(print).submit_many((id,) for id in range(others))
+    data = b'{"format":5,"id":"a","instance":"b1","created":1.5,"version":1}'
+    position = Position(f"open/ready/billing/{kind}/", 1)
+    without_loop(
+        JobStorage(tenure_local)._write(Write(f"job/{kind}/billing/a".encode(), data, None, 0, position=position))
+    )
+    (problem,) = (each for each in tenure_local.jobs.problems() if each.kind == "unreadable")
+    assert "earlier release" in problem.message

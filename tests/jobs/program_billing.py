@@ -8,24 +8,12 @@ from __future__ import annotations
 import sys
 import time
 from pathlib import Path
+from typing import Any
 
 import tenure
 from tenure.jobs import Run
 
 directory = Path(sys.argv[2])
-
-
-def tenants(run: Run, after: str | None) -> list[str]:
-    """Return the next page of tenants, waiting for more to appear until the final tenant ``zz`` has been processed."""
-    while not (
-        page := sorted(path.name for path in (directory / "tenants").glob(f"{run.id}-*") if path.name > (after or ""))[
-            :5
-        ]
-    ):
-        if after == f"{run.id}-zz":
-            break
-        time.sleep(0.01)
-    return page
 
 
 def append(name: str, line: str) -> None:
@@ -41,12 +29,19 @@ def bill(run: Run, tenant: str) -> None:
 
 
 coordinator = tenure.connect(sys.argv[1])
-job = tenure.job(
-    coordinator,
-    directory.name,
-    each=tenants,
-    once_per="run",
-    lease_time=float(sys.argv[3]),
-    backoff=(0.01, 0.1),
-)
-tenure.serve(coordinator, job(bill))
+options: dict[str, Any] = {"lease_time": float(sys.argv[3]), "backoff": (0.01, 0.1)}
+job = tenure.job(coordinator, directory.name, concurrency=1, **options)(bill)
+
+
+@tenure.job(coordinator, f"{directory.name}-all", **options)
+def everybody(run: Run) -> None:
+    """Submit the tenants as they appear, until the final tenant ``zz`` has."""
+    submitted: set[str] = set()
+    while "a-zz" not in submitted:
+        new = {path.name for path in (directory / "tenants").iterdir()} - submitted
+        job.submit_many((tenant, tenant) for tenant in sorted(new))
+        submitted |= new
+        time.sleep(0.01)
+
+
+tenure.serve(coordinator, everybody, job)

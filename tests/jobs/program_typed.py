@@ -21,10 +21,6 @@ from tenure.jobs import AsyncJob, AsyncRun, Job, Run, RunState
 from tenure.testing import JobDriver
 
 
-def pages(run: object, after: int | None) -> list[int]:
-    return []
-
-
 def blocking(coordinator: tenure.Coordinator, now: datetime) -> RunState:
     @tenure.job(coordinator, "mail", timeout=30)
     def mail(run: Run, address: str, copies: int = 1, *, verbose: bool = False) -> None: ...
@@ -58,9 +54,6 @@ def other_signatures(coordinator: tenure.Coordinator, key: UUID, options: dict[s
     @tenure.job(coordinator, "variadic")
     def variadic(run: Run, *numbers: float) -> None: ...
 
-    @tenure.job(coordinator, "loop", each=pages, once_per="run", item_concurrency=8)
-    def loop(run: Run, item: int) -> None: ...
-
     @tenure.job(coordinator, "options", **options)
     def with_options(run: Run, number: int) -> None: ...
 
@@ -75,28 +68,22 @@ def other_signatures(coordinator: tenure.Coordinator, key: UUID, options: dict[s
     variadic.submit(key)
     variadic.submit(key, 1, 2.5)
     variadic.submit(key, "1")  # type: ignore[call-overload]
-    loop.submit(key)
-    loop.run(key, "read", "from", "run.args")
     with_options.submit(key, 1)
     tenure.job(coordinator, "lambda")(lambda run, anything: None).submit(key, [1])
 
-    jobs: list[Job] = [none, many, variadic, loop]
+    jobs: list[Job] = [none, many, variadic]
     jobs[0].submit(key, 1, "a", 3, 4, 5, 6, 7)
     precise: Job[Callable[[Run, float], object]] = variadic
     precise.submit(key, "1")  # type: ignore[arg-type]
-    JobDriver([none, many, loop])
+    JobDriver([none, many])
 
 
 async def awaited(coordinator: tenure.aio.Coordinator) -> bool:
     @tenure.aio.job(coordinator, "mail")
     async def mail(run: AsyncRun, address: str, copies: int = 1) -> None: ...
 
-    @tenure.aio.job(coordinator, "loop", each=pages, once_per="run")
-    async def loop(run: AsyncRun, item: int) -> None: ...
-
-    jobs: list[AsyncJob] = [mail, loop]
+    jobs: list[AsyncJob] = [mail]
     await jobs[0].submit(17)
-    await loop.submit(17)
     await asyncio.create_task(mail.run(17, "ada", 2))
     await mail.submit(17, 2)  # type: ignore[call-overload]
     await mail.run(17)  # type: ignore[call-overload]
@@ -111,17 +98,14 @@ async def frameworks(in_flask: flask.Tenure, in_fastapi: starlette.Tenure) -> li
     def untyped(run, address, copies=1):
         pass
 
-    @in_flask.job("loop", each=pages, once_per="run")
-    def loop(run: Run, item: int) -> None: ...
+    @in_flask.job("report")
+    def report(run: Run) -> None: ...
 
     @in_fastapi.job("mail", max_attempts=3)
     async def mail_async(run: AsyncRun, address: str) -> None: ...
-
-    @in_fastapi.job("loop", each=pages, once_per="run")
-    async def loop_async(run: AsyncRun, item: int) -> None: ...
 
     mail.submit(17, 2)  # type: ignore[call-overload]
     await mail_async.submit(17, 2)  # type: ignore[arg-type]
     untyped.submit(17, "ada")
     untyped.submit(17, "ada", 2, delay=60)
-    return [mail.submit(17), loop.submit(17), await mail_async.submit(17, "ada"), await loop_async.submit(17)]
+    return [mail.submit(17), report.submit(17), await mail_async.submit(17, "ada")]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -15,7 +15,7 @@ from tenure.jobs import Doubt, Job, RunState
 from tenure.jobs.attempt.claim import AttemptListener
 from tenure.jobs.decorators import definition_of
 from tenure.jobs.definition import Definition
-from tenure.jobs.model.records import StoredRun, Swept
+from tenure.jobs.model.records import StoredRun
 from tenure.jobs.storage import JobStorage, queues
 from tenure.jobs.storage.access import BackendAccess
 from tenure.jobs.sweep import sweep
@@ -87,10 +87,6 @@ def doubt_of(coordinator: tenure.Coordinator) -> Doubt:
     return doubt
 
 
-def pages(items: Iterable[Any], size: int = 2) -> Callable[[Any, Any], list[Any]]:
-    return lambda run, after: [item for item in items if after is None or item > after][:size]
-
-
 def only(coordinator: tenure.Coordinator, name: str = "job") -> RunState:
     (run,) = coordinator.jobs.runs(name)
     return run
@@ -143,7 +139,7 @@ def stored_keys(coordinator: tenure.Coordinator, *prefixes: str) -> list[str]:
 
 
 def open_keys(coordinator: tenure.Coordinator) -> list[str]:
-    """Return the keys of all unfinished runs and items, as the index lists them."""
+    """Return the keys of all unfinished runs, as the index lists them."""
 
     async def read() -> list[str]:
         return sorted([run.key async for run in JobStorage(coordinator).runs(queues.OPEN)])
@@ -170,9 +166,4 @@ def at_each_step(monkeypatch: pytest.MonkeyPatch, job: Job, point: str, action: 
 
 def sweep_now(job: Job) -> None:
     definition = definition_of(job)
-    without_loop(sweep_unconditionally(definition, definition.storage))
-
-
-async def sweep_unconditionally(job: Definition, storage: JobStorage) -> None:
-    while not await sweep(job, storage, await storage.read(Swept, job.name) or Swept(0.0)):
-        pass
+    without_loop(sweep(definition, definition.storage))

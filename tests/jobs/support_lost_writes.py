@@ -12,7 +12,7 @@ from typing import Any
 import tenure
 from tenure.jobs import Job, Run, RunState
 from tenure.jobs.model.states import HELD
-from tests.jobs.support_jobs import DAY, pages
+from tests.jobs.support_jobs import DAY
 from tests.support import eventually
 
 PATIENCE_S = 40.0
@@ -20,9 +20,9 @@ PATIENCE_S = 40.0
 LEASE_S = 4
 EVERY_S = 1.0
 PLAIN = ("keyed", "unkeyed", "accepting")
-LOOPS = ("keyed-loop", "unkeyed-loop")
+PARENTS = ("keyed-parent", "unkeyed-parent")
 SCHEDULED = ("keyed-nightly", "unkeyed-nightly")
-ITEMS = (1, 2)
+CUSTOMERS = (1, 2)
 
 
 def until(condition: Callable[[], object], what: str) -> None:
@@ -47,7 +47,7 @@ class Shop:
             rejects 0, so those tests pass a tiny value, which has the same effect after a loss.
 
     Attributes:
-        calls: the number of calls by job, run id and step or item.
+        calls: the number of calls by job, run id and step.
         times: the scheduled times for which the schedule has run.
     """
 
@@ -55,29 +55,32 @@ class Shop:
 
     def __init__(self, no_key: float = 0) -> None:
         self._no_key = no_key
-        self._keys: dict[tuple[str, str, object], set[str]] = {}
+        self._keys: dict[tuple[str, str, str], set[str]] = {}
         self._halfway = False
         self._jobs: dict[str, Job] = {}
         self._submitted: list[str] = []
-        self.calls: Counter[tuple[str, str, object]] = Counter()
+        self.calls: Counter[tuple[str, str, str]] = Counter()
         self.times: list[datetime] = []
 
     def _function(self, name: str) -> Callable[..., None]:
         key_ttl = DAY if name.startswith("keyed") else self._no_key
 
-        def step(run: Run, step: str, what: object) -> None:
+        def step(run: Run, step: str) -> None:
             def call(key: str) -> None:
-                self._keys.setdefault((name, run.id, what), set()).add(key)
-                self.calls[name, run.id, what] += 1
+                self._keys.setdefault((name, run.id, step), set()).add(key)
+                self.calls[name, run.id, step] += 1
 
             run.step(step, call, key_ttl=key_ttl, at_least_once=name == "accepting")
 
-        def function(run: Run, item: int | None = None) -> None:
-            step(run, "first", item or "first")
+        def function(run: Run, customer: int | None = None) -> None:
+            if name in PARENTS and customer is None:
+                self._jobs[name].submit_many((f"{run.id}:{each}", each) for each in CUSTOMERS)
+                return
+            step(run, "first")
             if name in PLAIN:
                 if self._halfway:
                     raise ConnectionError("the second service is down")
-                step(run, "second", "second")
+                step(run, "second")
 
         return function
 
@@ -85,10 +88,8 @@ class Shop:
     def working(self, target: Any) -> Iterator[None]:
         """Run one worker with all the jobs during the block."""
         timing: dict[str, Any] = {"every": EVERY_S, "catch_up": "all"}
-        options: dict[str, dict[str, Any]] = {name: {} for name in PLAIN}
-        options |= {name: {"each": pages(ITEMS), "once_per": "run"} for name in LOOPS} | dict.fromkeys(
-            SCHEDULED, timing
-        )
+        options: dict[str, dict[str, Any]] = {name: {} for name in PLAIN + PARENTS}
+        options |= dict.fromkeys(SCHEDULED, timing)
         with tenure.connect(target, timeout=LEASE_S) as self.coordinator, contextlib.ExitStack() as stack:
             for name, own in options.items():
                 define = tenure.job(
@@ -103,7 +104,7 @@ class Shop:
 
     # Creating work.
 
-    def submit(self, id: str, names: tuple[str, ...] = PLAIN + LOOPS) -> None:
+    def submit(self, id: str, names: tuple[str, ...] = PLAIN + PARENTS) -> None:
         self._submitted.append(id)
         for name in names:
             until(lambda name=name: self._jobs[name].submit(id) or True, "the run is submitted")  # type: ignore[misc]  # a lambda's default
@@ -118,7 +119,7 @@ class Shop:
         self._halfway = True
         self.submit("half", PLAIN)
         until(lambda: all(self.calls[name, "half", "first"] for name in PLAIN), "the first steps are done")
-        for name in PLAIN + LOOPS:
+        for name in PLAIN + PARENTS:
             self.coordinator.jobs.pause(name)
         until(lambda: [run.state for run in self.runs() if run.id == "half"] == ["waiting"] * 3, "the runs wait")
         self.submit("new")
@@ -126,7 +127,7 @@ class Shop:
 
     def resume(self) -> None:
         self._halfway = False
-        for name in PLAIN + LOOPS:
+        for name in PLAIN + PARENTS:
             until(lambda name=name: self.coordinator.jobs.resume(name) or True, "the job is resumed")  # type: ignore[misc]  # a lambda's default
 
     def finish(self) -> None:
@@ -176,8 +177,8 @@ class Shop:
             return run.job in (*SCHEDULED, "schedule") and _due(run.id).timestamp() > began
 
         def settled() -> bool:
-            # List twice, because a listing is not a snapshot and can miss an item that a loop starts just before it
-            # finishes.
+            # List twice, because a listing is not a snapshot and can miss a child that is submitted just before its
+            # parent finishes.
             for _ in range(2):
                 found[:] = [run for run in self.runs() if waits(run) or not is_new(run)]
                 if not all(map(waits, found)):
@@ -210,8 +211,10 @@ class Shop:
         assert self.coordinator.jobs.run("unkeyed", "delayed").state == "done"
         for id in self._submitted:
             assert all(self.calls[name, id, step] for name in PLAIN for step in ("first", "second")), id
-            assert id == "half" or all(self.calls[name, id, item] for name in LOOPS for item in ITEMS), id
-        assert not self.repeated() & {"unkeyed", "unkeyed-loop", "unkeyed-nightly"}
+            assert id == "half" or all(
+                self.calls[name, f"{id}:{each}", "first"] for name in PARENTS for each in CUSTOMERS
+            ), id
+        assert not self.repeated() & {"unkeyed", "unkeyed-parent", "unkeyed-nightly"}
         assert {len(keys) for keys in list(self._keys.values())} == {1}
         assert self.coordinator.jobs.duplicates() == []
         for name in SCHEDULED:

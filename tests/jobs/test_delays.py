@@ -11,7 +11,7 @@ import tenure
 from tenure.jobs import Run
 from tenure.jobs.storage import JobStorage
 from tenure.testing import FakeCoordinator, JobDriver
-from tests.jobs.support_jobs import DAY, only, pages, states
+from tests.jobs.support_jobs import DAY, only, states
 from tests.support import eventually
 
 pytestmark = pytest.mark.quick
@@ -92,14 +92,14 @@ def test_invalid_at_or_delay_is_rejected(tenure_local: tenure.Coordinator, optio
 def test_submit_by_name_works_without_job_code(coordinator: tenure.Coordinator) -> None:
     seen: list[object] = []
 
-    @tenure.job(coordinator, "job", version=3, each=pages([1]), once_per="run")
-    def job(run: Run, item: int) -> None:
-        seen.append((run.id, run.args, item))
+    @tenure.job(coordinator, "job", version=3)
+    def job(run: Run, name: str) -> None:
+        seen.append((run.id, name))
 
     with job:
         eventually(coordinator.jobs.names, 20)
         assert [coordinator.jobs.submit("job", 17, "ada", delay=0.01) for _ in range(2)] == [True, False]
-        eventually(lambda: seen == [("17", ("ada",), 1)], 20)
+        eventually(lambda: seen == [("17", "ada")], 20)
 
 
 def test_submit_by_name_refuses_an_unknown_job_and_a_schedule(

@@ -1,13 +1,10 @@
-"""Tests for jobs in normal operation: submitted and scheduled runs, loops, retries, resources, options and shutdown."""
+"""Tests for jobs in normal operation: submitted and scheduled runs, retries, resources, options and shutdown."""
 
 from __future__ import annotations
 
 import asyncio
-import gc
 import threading
-import tracemalloc
 import uuid
-from collections import Counter
 from datetime import datetime, timedelta
 from typing import Any
 
@@ -21,10 +18,8 @@ from tests.jobs.support_jobs import (
     DAY,
     QUICK,
     Service,
-    before_write,
     only,
     open_keys,
-    pages,
     record_writes,
     states,
     stepping,
@@ -72,51 +67,6 @@ def test_scheduled_runs_follow_each_other_without_gap_or_overlap(coordinator: te
     assert "failed" not in states(coordinator).values()
 
 
-def test_item_with_one_step_takes_four_writes_of_one_small_record(
-    coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    written: list[tuple[str, int]] = []
-
-    def note(key: str, value: bytes) -> bool:
-        written.append((key, len(value)))
-        return False
-
-    before_write(monkeypatch, note, print)
-    job = tenure.job(coordinator, "job", each=pages(range(30), 8), once_per="run")(
-        lambda run, item: run.step("charge", str)
-    )
-    assert job.run("night").state == "done"
-    writes = Counter(key for key, _ in written)
-    assert {writes[f"job/item/job/{item}/night"] for item in range(30)} == {4}
-    # ``job.run`` also saves the loop before each item.
-    assert len(written) < 5 * 30 + 10
-    assert max(size for _, size in written) < 800
-
-
-@pytest.mark.full
-@pytest.mark.parametrize("items", [400])
-def test_loop_needs_constant_memory(items: int, request: pytest.FixtureRequest) -> None:
-    snapshots: list[tracemalloc.Snapshot] = []
-
-    def each(run: Run, after: int | None) -> range:
-        if after in (100, items):
-            gc.collect()
-            # The backend runs in this process, and it does grow.
-            snapshots.append(tracemalloc.take_snapshot().filter_traces([tracemalloc.Filter(True, "*/tenure/jobs/*")]))
-        return range((after or 0) + 1, items + 1)[:100]
-
-    tracemalloc.start()
-    request.addfinalizer(tracemalloc.stop)
-    with tenure.local() as coordinator:
-        job = tenure.job(coordinator, "job", each=each, once_per="run")(lambda run, item: run.step("charge", str))
-        done = job.run("night")
-    assert (done.state, done.after) == ("done", items)
-    first, last = snapshots
-    # A leak adds many objects, or enlarges a container. A few more objects belong to items that are not yet freed.
-    grown = [line for line in last.compare_to(first, "lineno") if line.size_diff > 1500]
-    assert [line for line in grown if not 0 < line.count_diff < 100] == []
-
-
 def test_run_fails_after_max_attempts_and_retry_resets_the_count(coordinator: tenure.Coordinator) -> None:
     calls: list[str] = []
 
@@ -134,40 +84,6 @@ def test_run_fails_after_max_attempts_and_retry_resets_the_count(coordinator: te
         coordinator.jobs.retry("job", "a")
         eventually(lambda: not states(coordinator), 20)
     assert calls[1:] == ["outside"] * 4
-
-
-def test_failed_item_is_retried_with_its_keys_and_the_loop_continues(coordinator: tenure.Coordinator) -> None:
-    service, keys = Service(), []
-
-    def charge(item: int, key: str) -> str:
-        keys.append(key)
-        if len(keys) == 2:
-            raise tenure.NotDone("refused")
-        return service.charge(item, key)
-
-    job = tenure.job(coordinator, "job", each=pages([1, 2, 3]), once_per="run", **QUICK)(
-        lambda run, item: run.step("charge", lambda key: charge(item, key))
-    )
-    assert job.run("night").state == "done"
-    with job:
-        eventually(lambda: not states(coordinator), 20)
-    assert service.effects == {1: 1, 2: 1, 3: 1}
-    assert (len(keys), keys.count(keys[1])) == (4, 2)
-
-
-def test_loop_backs_off_after_ten_failures_in_a_row(coordinator: tenure.Coordinator) -> None:
-    state = tenure.job(coordinator, "job", each=pages(range(100)), once_per="run")(lambda run, item: 1 / 0).run("night")
-    assert (state.state, state.after) == ("waiting", 9)
-    assert len(states(coordinator)) == 11
-
-
-@pytest.mark.parametrize("page", [[2, 1], [1, 1], [1, "2"], [1.5], "ab"])
-def test_items_that_are_not_in_ascending_order_fail_the_run(tenure_local: tenure.Coordinator, page: Any) -> None:
-    state = tenure.job(tenure_local, "job", each=lambda run, after: page, once_per="run")(lambda run, item: None).run(
-        "night"
-    )
-    assert state.state == "failed"
-    assert "each=" in str(state.error)
 
 
 def test_jobs_that_share_a_resource_take_turns_with_rising_tokens(coordinator: tenure.Coordinator) -> None:
@@ -188,73 +104,57 @@ def test_jobs_that_share_a_resource_take_turns_with_rising_tokens(coordinator: t
     assert len(set(tokens)) == 20
 
 
-def test_close_stops_a_loop_after_its_current_item_and_leaves_no_doubt(coordinator: tenure.Coordinator) -> None:
+def test_close_finishes_the_current_run_and_leaves_no_doubt(coordinator: tenure.Coordinator) -> None:
     service, inside, proceed = Service(), threading.Event(), threading.Event()
 
-    def charge(item: int, key: str) -> str:
+    def charge(who: int, key: str) -> str:
         inside.set()
         assert proceed.wait(20)
-        return service.charge(item, key)
+        return service.charge(who, key)
 
-    def bill(run: Run, item: int) -> None:
-        run.step("charge", lambda key: charge(item, key))
-        run.step("mail", lambda key: service.charge(-item, key))
+    def bill(run: Run, who: int) -> None:
+        run.step("charge", lambda key: charge(who, key))
+        run.step("mail", lambda key: service.charge(-who, key))
 
-    job, successor = (tenure.job(coordinator, "job", each=pages([1, 2, 3]), once_per="run")(bill) for _ in range(2))
+    job, successor = (tenure.job(coordinator, "job", concurrency=1)(bill) for _ in range(2))
     with job:
-        job.submit("night")
+        job.submit("a", 1)
         assert inside.wait(20)
-        assert states(coordinator) == {"night": "running", "night:1": "running"}
+        job.submit("b", 2)
         job._begin_closing()
         proceed.set()
     left = only(coordinator)
-    assert (left.state, left.after, left.attempts, service.effects) == ("ready", 1, 0, {1: 1, -1: 1})
-    assert successor.run("night").state == "done"
+    assert (left.state, left.id, left.attempts, service.effects) == ("ready", "b", 0, {1: 1, -1: 1})
+    assert successor.run("b", 2).state == "done"
     assert set(service.effects.values()) == {1}
-
-
-@pytest.mark.parametrize(("command", "state"), [("pause", "ready"), ("cancel", "cancelled")])
-def test_operator_stops_a_running_loop(coordinator: tenure.Coordinator, command: str, state: str) -> None:
-    @tenure.job(coordinator, "job", each=lambda run, after: [(after or 0) + 1], once_per="run", **QUICK)
-    def endless(run: Run, item: int) -> None:
-        if item == 3:
-            coordinator.jobs.pause("job") if command == "pause" else coordinator.jobs.cancel("job", "night")
-
-    stopped = endless.run("night")
-    assert stopped.state == state
-    assert endless.run("night") == stopped
-    assert states(coordinator) == ({"night": "ready"} if command == "pause" else {})
 
 
 def test_asyncio_job_behaves_like_blocking_job(coordinator: tenure.Coordinator) -> None:
     service, failed = Service(knows_keys=True), set()
 
-    async def charge(name: str, item: int, key: str) -> str:
-        result = service.charge((name, item), key)
-        if item == 2 and name not in failed:
+    async def charge(name: str, who: int, key: str) -> str:
+        result = service.charge((name, who), key)
+        if who == 2 and name not in failed:
             failed.add(name)
             raise TimeoutError
         return result
 
-    async def items(run: AsyncRun, after: int | None) -> list[int]:
-        return pages([1, 2, 3])(run, after)
-
-    @tenure.aio.job(coordinator, "job", each=items, once_per="run", resources=["rows"], **QUICK)
-    async def job(run: AsyncRun, item: int) -> None:
+    @tenure.aio.job(coordinator, "job", resources=["rows"], **QUICK)
+    async def job(run: AsyncRun, who: int) -> None:
         assert (
-            await run.step("charge", lambda key: charge("charge", item, key), key_ttl=DAY) == f"charge-{'charge', item}"
+            await run.step("charge", lambda key: charge("charge", who, key), key_ttl=DAY) == f"charge-{'charge', who}"
         )
-        await run.step("mail", lambda key: charge("mail", item, key))
+        await run.step("mail", lambda key: charge("mail", who, key))
 
     async def main() -> None:
         jobs = coordinator.aio.jobs
         async with job:
-            assert await job.submit("night")
-            await asyncio.to_thread(eventually, lambda: states(coordinator) == {"night:2": "in_doubt"}, 20)
+            assert await job.submit_many((each, each) for each in (1, 2, 3))
+            await asyncio.to_thread(eventually, lambda: states(coordinator) == {"2": "in_doubt"}, 20)
             (run,) = await jobs.runs("job")
             await jobs.resolve("job", run.id, done=True)
             await asyncio.to_thread(eventually, lambda: not states(coordinator), 20)
-            assert (await job.run("night")).state == "done"
+            assert (await job.run(2, 2)).state == "done"
 
     asyncio.run(main())
     assert list(service.effects.values()) == [1] * 6
@@ -289,6 +189,8 @@ async def _coroutine(*_: object) -> None:
         lambda c: tenure.job(c, "job", max_attempts=0),
         lambda c: tenure.job(c, "job", concurrency=0),
         lambda c: tenure.job(c, "job", retention=0),
+        lambda c: tenure.job(c, "job", timeout=0),
+        lambda c: tenure.job(c, "job", on_error="alert"),  # type: ignore[arg-type]
         lambda c: c.jobs.retry("job", "unknown"),
         lambda c: c.jobs.runs(state="stuck"),
     ],

@@ -12,23 +12,22 @@ import pytest
 import tenure
 from tenure.core.backend import Write
 from tenure.core.values import Record
-from tenure.jobs import NotDone, Run
+from tenure.jobs import Run
 from tenure.jobs.admin.recovery import affected_jobs
-from tenure.jobs.model.records import StoredRun
 from tenure.jobs.model.states import HELD
 from tenure.jobs.storage import JobStorage, queues
 from tenure.jobs.storage.encoding import decode_run
 from tenure.runtime.errors import VersionConflictError
 from tenure.runtime.steps import without_loop
 from tenure.testing import Crash, FakeCoordinator, JobDriver
-from tests.jobs.support_jobs import DAY, Service, before_write, only, pages, states, stepping, stored_keys
+from tests.jobs.support_jobs import DAY, Service, before_write, only, states, stepping, stored_keys
 from tests.jobs.support_schedules import KINDS, NEVER, PERIOD, Timeline, outcomes, periodic, problem_ids
 from tests.support import eventually
-from tests.support.losses import declare_restore, open_incident
+from tests.support.losses import open_incident
 
 pytestmark = [pytest.mark.quick, pytest.mark.shows("K13")]
 
-RUNS = ("job/run/", "job/item/")
+RUNS = ("job/run/",)
 
 
 def write_back(fake: FakeCoordinator, records: dict[str, Record]) -> None:
@@ -220,259 +219,58 @@ def test_keyed_step_is_held_once_its_key_has_expired(tenure_fake: FakeCoordinato
     assert (only(tenure_fake).error, len(calls)) == (HELD, 1)
 
 
-def test_held_item_holds_its_loop(tenure_fake: FakeCoordinator) -> None:
-    service = Service()
-
-    @tenure.job(tenure_fake, "job", each=pages([1, 2, 3]), once_per="run")
-    def job(run: Run, item: int) -> None:
-        run.step("charge", lambda key: service.charge(item, key))
-
-    job.submit("a")
-    open_incident(tenure_fake)
-    work(job, DAY)
-    assert (states(tenure_fake), service.effects) == ({"a": "ready", "a:1": "ready"}, {})
-    tenure_fake.jobs.answer_incident("nothing_lost")
-    work(job)
-    assert (states(tenure_fake), service.effects) == ({}, {1: 1, 2: 1, 3: 1})
-
-
-def test_items_without_an_outcome_are_in_doubt_until_one_full_scan(tenure_fake: FakeCoordinator) -> None:
-    service, unpaid = Service(), [1]
-
-    @tenure.job(tenure_fake, "job", each=lambda run, after: [] if after else unpaid, once_per="item")
-    def job(run: Run, item: int) -> None:
-        run.step("charge", lambda key: service.charge(item, key))
-
-    backup = Backup(tenure_fake)
-    job.run("lost")
-    backup.restore()
-    for id in ("first", "second"):
-        job.run(id)
-        unpaid.append(2)
-        tenure_fake.clock.advance(1)
-    assert (states(tenure_fake), service.effects) == ({"first:1": "in_doubt"}, {1: 1, 2: 1})
-
-
-@pytest.mark.parametrize(("wait_s", "state"), [(90, "in_doubt"), (110, "done")])
-def test_without_a_schedule_only_a_later_loop_or_the_retention_clears_new_items(
-    tenure_fake: FakeCoordinator, wait_s: int, state: str
-) -> None:
-    items: list[int] = []
-    declare = tenure.job(tenure_fake, "job", each=pages(items), once_per="item", retention=100)
-    job = declare(lambda run, item: run.step("charge", str))
-    (backup := Backup(tenure_fake)).restore(answer=False)
-    job.run("before the answer")
-    backup.answer()
-    tenure_fake.clock.advance(wait_s)
-    items.append(1)
-    job.run("a")
-    assert tenure_fake.jobs.run("job", "a:1").state == state
-
-
 def monthly(times: Timeline, service: Service, customers: int = 2, steps: tuple[str, ...] = ("charge",)) -> Any:
-    """Define a loop that returns the invoices of all periods so far. Its steps have no keys."""
+    """Define a schedule that submits a run of ``job`` for each customer, and return both. The steps have no keys."""
 
-    def each(run: Run, after: Any) -> list[Any]:
-        periods = range(1, int(times.number(run.due)) + 1)
-        return [] if after else [(period, customer) for period in periods for customer in range(customers)]
-
-    @tenure.job(times.fake, "job", every=PERIOD, each=each, once_per="item")
-    def job(run: Run, item: Any) -> None:
+    @tenure.job(times.fake, "job")
+    def job(run: Run) -> None:
         for step in steps:
-            run.step(step, functools.partial(service.charge, (item, step)))
+            run.step(step, functools.partial(service.charge, (run.id, step)))
 
-    return job
+    @tenure.job(times.fake, "parent", every=PERIOD)
+    def parent(run: Run) -> None:
+        job.submit_many((f"{run.id}:{customer}",) for customer in range(customers))
+
+    return [parent, job]
 
 
 @pytest.mark.shows("M18")
-@pytest.mark.parametrize("earlier", ["no loop", "loop", "backfill", "loop without history"])
-def test_incident_between_two_scheduled_times_affects_no_item(tenure_fake: FakeCoordinator, earlier: str) -> None:
-    jobs = tenure_fake.jobs
-    work(job := monthly(Timeline(tenure_fake), service := Service()))
-    if earlier == "backfill":
-        jobs.pause("job")
-    work(job, 0 if earlier == "no loop" else PERIOD)
-    jobs.resume("job")
-    work(job)
-    for skipped in jobs.state("job").skipped:
-        jobs.run_now("job", skipped.first)
-    work(job)
-    if earlier == "loop without history":
-        tenure_fake.records.delete("job/history/job")
+def test_incident_between_two_scheduled_times_affects_no_child(tenure_fake: FakeCoordinator) -> None:
+    work(jobs := monthly(Timeline(tenure_fake), service := Service()), PERIOD)
     Backup(tenure_fake).restore()
     assert without_loop(affected_jobs(JobStorage(tenure_fake))) == []
-    work(job, PERIOD)
-    assert (list(service.effects.values()), jobs.problems()) == ([1] * (2 if earlier == "no loop" else 4), [])
+    work(jobs, PERIOD)
+    assert (list(service.effects.values()), tenure_fake.jobs.problems()) == ([1] * 4, [])
 
 
 @pytest.mark.shows("M18")
-@pytest.mark.parametrize("next_loop", ["same time", "later time", "extra run"])
-def test_items_of_a_lost_loop_are_suspect_until_a_scheduled_loop_is_done(
-    tenure_fake: FakeCoordinator, next_loop: str
-) -> None:
-    work(job := monthly(Timeline(tenure_fake), service := Service()), PERIOD)
+def test_children_of_a_lost_scheduled_run_are_in_doubt_but_not_those_of_the_next(tenure_fake: FakeCoordinator) -> None:
+    work(jobs := monthly(Timeline(tenure_fake), service := Service()), PERIOD)
     backup = Backup(tenure_fake)
-    work(job, PERIOD)
+    work(jobs, PERIOD)
     backup.restore()
-    assert "all new items, until the loop for" in without_loop(affected_jobs(JobStorage(tenure_fake)))[0]
-    if next_loop == "later time":
-        tenure_fake.clock.advance(PERIOD)
-    elif next_loop == "extra run":
-        tenure_fake.jobs.pause("job")
-        tenure_fake.jobs.run_now("job")
-        work(job)
-        tenure_fake.jobs.resume("job")
-    work(job, PERIOD)
-    assert list(service.effects.values()) == [1] * 6
-    assert list(states(tenure_fake).values()) == ["in_doubt"] * (4 if next_loop == "later time" else 2)
-
-
-def invoicing(fake: FakeCoordinator, service: Service, unpaid: list[int], **options: Any) -> tenure.jobs.Job:
-    options = {"once_per": "item", **options}
-
-    @tenure.job(fake, "job", each=lambda run, after: [] if after else unpaid, **options)
-    def job(run: Run, invoice: int) -> None:
-        run.step("charge", functools.partial(service.charge, invoice))
-
-    return job
-
-
-@pytest.mark.shows("M18")
-@pytest.mark.parametrize("events", ["change, incident", "incident, change", "change, loop, incident"])
-def test_new_schedule_only_counts_from_when_it_can_have_begun(tenure_fake: FakeCoordinator, events: str) -> None:
-    service = Service()
-    Timeline(tenure_fake, 10 * PERIOD)
-    work(invoicing(tenure_fake, service, [1], every=10 * PERIOD), 12 * PERIOD)
-    changed = invoicing(tenure_fake, service, [2], every=PERIOD)
-    backup = Backup(tenure_fake)
-    for event in events.split(", "):
-        if event == "incident":
-            (backup if "loop" in events else Backup(tenure_fake)).restore()
-        else:
-            work(changed, PERIOD if event == "loop" else 0)
-    work(changed, PERIOD)
-    assert (service.effects, list(states(tenure_fake).values())) == ({1: 1, 2: 1}, ["in_doubt"] * ("loop" in events))
-
-
-@pytest.mark.shows("M18")
-def test_change_of_once_per_does_not_revive_an_old_incident(tenure_fake: FakeCoordinator) -> None:
-    Timeline(tenure_fake)
-    work(invoicing(tenure_fake, service := Service(), [1], every=PERIOD, once_per="run"), PERIOD)
-    Backup(tenure_fake).restore()
-    work(invoicing(tenure_fake, service, [2], every=PERIOD), PERIOD)
-    assert service.effects == {1: 1, 2: 1}
-
-
-def test_restore_to_before_the_first_start_makes_items_suspect(tenure_fake: FakeCoordinator) -> None:
-    Timeline(tenure_fake)
-    backup = Backup(tenure_fake)
-    work(invoicing(tenure_fake, service := Service(), [1], every=PERIOD), PERIOD)
-    backup.restore()
-    work(invoicing(tenure_fake, service, [1], every=PERIOD), PERIOD)
-    assert (service.effects, list(states(tenure_fake).values())) == ({1: 1}, ["in_doubt"])
-
-
-def test_loop_notices_that_the_attempt_of_a_resumed_item_was_lost(
-    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The failover brings back the cancelled item, and loses no write of the loop."""
-    charges: list[str] = []
-    cancelled: dict[str, Record] = {}
-    times = Timeline(tenure_fake)
-
-    def charge(key: str) -> None:
-        charges.append(key)
-        if len(charges) == 1:
-            write_back(tenure_fake, cancelled)
-            monkeypatch.setattr(tenure_fake._backend, "epoch_changes", lambda: 1)
-            open_incident(tenure_fake, times.now() - 1)
-
-    @tenure.job(tenure_fake, "job", every=PERIOD, each=pages([1]), once_per="item")
-    def job(run: Run, invoice: int) -> None:
-        if not cancelled:
-            tenure_fake.jobs.cancel("job", run.id)
-        run.step("charge", charge)
-
-    work(job, PERIOD)
-    cancelled.update(tenure_fake.records.list("job/item/"))
-    work(job, PERIOD)
-    declare_restore(tenure_fake.jobs)
-    work(job, PERIOD)
-    assert (len(charges), list(states(tenure_fake).values())) == (1, ["in_doubt"])
-
-
-@pytest.mark.full
-def test_loop_notices_a_second_failover_while_it_checks_its_items(
-    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The first failover loses nothing. The second one loses the item just after the loop has found it."""
-    failovers: list[str] = []
-    attempts: list[int] = []
-    real = JobStorage.peek
-
-    async def peek(storage: JobStorage, key: str) -> StoredRun | None:
-        found = await real(storage, key)
-        if found is not None and found.item is not None and failovers == ["first"]:
-            failovers.append("second")
-            await storage.discard(key, found.revision)
-        return found
-
-    @tenure.job(tenure_fake, "job", each=pages([1]), once_per="run", backoff=(DAY, DAY))
-    def job(run: Run, item: int) -> None:
-        attempts.append(item)
-        if not failovers:
-            failovers.append("first")
-            raise ConnectionError
-
-    monkeypatch.setattr(tenure_fake._backend, "epoch_changes", lambda: len(failovers))
-    monkeypatch.setattr(JobStorage, "peek", peek)
-    job.submit("a")
-    work(job, 1)
-    assert (failovers, attempts, states(tenure_fake)) == (["first", "second"], [1, 1], {})
-
-
-@pytest.mark.parametrize("lost", [False, True])
-def test_empty_loop_does_not_stand_in_for_a_lost_one(tenure_fake: FakeCoordinator, lost: bool) -> None:
-    unpaid = [1] * lost
-    charged: list[int] = []
-
-    @tenure.job(tenure_fake, "job", every=DAY, each=pages(unpaid), once_per="item")
-    def job(run: Run, invoice: int) -> None:
-        run.step("charge", lambda key: charged.append(invoice))
-
-    work(job)
-    backup = Backup(tenure_fake)
-    work(job, DAY * lost)
-    backup.restore()
-    unpaid.clear()
-    work(job, DAY)
-    for invoice in (1, 2):
-        unpaid.append(invoice)
-        work(job, DAY)
-    assert (charged, list(states(tenure_fake).values())) == ([1, 2], ["in_doubt"] * lost)
+    work(jobs, PERIOD)
+    assert (list(service.effects.values()), list(states(tenure_fake).values())) == ([1] * 6, ["in_doubt"] * 2)
 
 
 @pytest.mark.shows("N16")
 def test_extra_run_after_an_idle_failover_is_not_suspect(tenure_fake: FakeCoordinator) -> None:
-    unpaid = [1]
-    Timeline(tenure_fake)
-    work(job := invoicing(tenure_fake, service := Service(), unpaid, every=PERIOD), PERIOD)
+    work(jobs := monthly(Timeline(tenure_fake), service := Service()), PERIOD)
     Backup(tenure_fake).restore()
     tenure_fake.clock.advance(PERIOD / 10)
-    unpaid.append(2)
-    tenure_fake.jobs.run_now("job")
-    work(job)
-    assert (service.effects, states(tenure_fake)) == ({1: 1, 2: 1}, {})
+    tenure_fake.jobs.run_now("parent")
+    work(jobs)
+    assert (list(service.effects.values()), states(tenure_fake)) == ([1] * 4, {})
 
 
 @pytest.mark.shows("M19")
-def test_doubts_of_an_incident_do_not_slow_a_loop_and_need_one_answer(tenure_fake: FakeCoordinator) -> None:
+def test_doubts_of_an_incident_need_one_answer(tenure_fake: FakeCoordinator) -> None:
     work(job := monthly(Timeline(tenure_fake), service := Service(), 25, ("charge", "receipt")))
     backup = Backup(tenure_fake)
     tenure_fake.clock.advance(PERIOD)
     backup.restore()
     work(job)
-    assert (outcomes(tenure_fake), list(states(tenure_fake).values())) == (["completed"], ["in_doubt"] * 25)
+    assert list(states(tenure_fake).values()) == ["in_doubt"] * 25
     assert "resolve job --incident" in tenure_fake.jobs.problems()[0].message
     for id in states(tenure_fake):
         tenure_fake.jobs.resolve("job", id, done=False, incident=True)
@@ -532,28 +330,6 @@ def test_only_one_of_two_concurrent_answers_is_recorded(
 def test_invalid_answer_is_refused(tenure_fake: FakeCoordinator, answer: Any) -> None:
     with pytest.raises(tenure.UsageError, match=r"time zone|must be one of|takes no"):
         tenure_fake.jobs.answer_incident(answer, restored_to=datetime(2026, 1, 1))
-
-
-def test_item_is_affected_like_its_loop(tenure_fake: FakeCoordinator) -> None:
-    service, down = Service(knows_keys=True), set[int]()
-
-    def charge(item: int, key: str) -> None:
-        if item in down:
-            raise NotDone
-        service.charge(item, key)
-
-    @tenure.job(tenure_fake, "job", each=pages([1, 2, 3]), once_per="run", backoff=(2 * DAY, 2 * DAY))
-    def job(run: Run, item: int) -> None:
-        run.step("charge", lambda key: charge(item, key), key_ttl=DAY)
-
-    finish_and_restore(tenure_fake, job)
-    down.add(2)
-    work(job)
-    assert states(tenure_fake) == {"a:2": "waiting"}
-    down.clear()
-    # By the next attempt, the idempotency key of the call that the restore erased has expired.
-    work(job, 2 * DAY)
-    assert (states(tenure_fake), service.effects) == ({"a:2": "in_doubt"}, {1: 1, 2: 1, 3: 1})
 
 
 @pytest.mark.parametrize("catch_up", ["latest", "all"])

@@ -25,7 +25,7 @@ from tenure.jobs.storage import JobStorage
 from tenure.stores.rules import losses
 from tests.cluster.test_backup import run_json
 from tests.jobs.support_jobs import stepping
-from tests.jobs.support_lost_writes import ITEMS, LEASE_S, LOOPS, PLAIN, Shop, until
+from tests.jobs.support_lost_writes import CUSTOMERS, LEASE_S, PARENTS, PLAIN, Shop, until
 from tests.jobs.transactions.test_outbox import move
 from tests.stores.support_postgresql import DurablePostgres
 from tests.stores.support_redis import download_backup, follow, sentinel_url, watched
@@ -38,7 +38,7 @@ pytestmark = pytest.mark.shows("K13")
 # The grace period equals the lease time, because a shorter one would also shorten the leases.
 GRACE = f"grace={LEASE_S}"
 EXPIRED_KEY_S = 0.001
-UNKEYED = {"unkeyed", "unkeyed-loop"}
+UNKEYED = {"unkeyed", "unkeyed-parent"}
 
 
 @pytest.fixture
@@ -122,9 +122,9 @@ def check_restore(
             assert shop.held() == UNKEYED
             answer(moved, began)
         stuck = shop.stuck()
-        assert shop.repeated() == {"keyed", "keyed-loop", "keyed-nightly", "accepting"}
+        assert shop.repeated() == {"keyed", "keyed-parent", "keyed-nightly", "accepting"}
         assert {run.job for run in stuck} == {*UNKEYED, "unkeyed-nightly"}
-        assert {run.id for run in stuck if run.job == "unkeyed-loop"} == {f"new:{item}" for item in ITEMS}
+        assert {run.id for run in stuck if run.job == "unkeyed-parent"} == {f"new:{each}" for each in CUSTOMERS}
         # A call that was in flight during the backup is in doubt for that reason.
         assert all(run.doubt and (run.doubt.node_id or "has lost writes: check" in str(run.error)) for run in stuck)
         expected = {f"{run.job}:in_doubt" for run in stuck}
@@ -462,7 +462,7 @@ def test_move_of_postgresql_by_dump(server: DurablePostgres) -> None:
         server.tool("pg_restore", "--dbname", moved := server.new_database(), "dump")
         return f"{moved}?{GRACE}"
 
-    check_nothing_lost(f"{server.url}?{GRACE}", move_by_dump, {*PLAIN, *LOOPS})
+    check_nothing_lost(f"{server.url}?{GRACE}", move_by_dump, {*PLAIN, *PARENTS})
 
 
 def test_pg_upgrade(server: DurablePostgres) -> None:
@@ -484,7 +484,7 @@ def test_pg_upgrade(server: DurablePostgres) -> None:
         server.start()
 
     no_sync = ["--no-sync"] * ("--no-sync" in subprocess.getoutput(f"{new}/pg_upgrade --help"))
-    check_nothing_lost(f"{server.url}?{GRACE}", upgrade, {*PLAIN, *LOOPS})
+    check_nothing_lost(f"{server.url}?{GRACE}", upgrade, {*PLAIN, *PARENTS})
 
 
 # Redis.

@@ -17,7 +17,7 @@ from tenure.core.backend import Write
 from tenure.jobs import submission
 from tenure.jobs.storage.access import BackendAccess
 from tenure.testing import FakeCoordinator, JobDriver, eventually
-from tests.jobs.support_jobs import pages, record_writes, states
+from tests.jobs.support_jobs import record_writes, states
 
 pytestmark = pytest.mark.quick
 
@@ -157,8 +157,6 @@ def test_keyword_arguments_are_refused(tenure_local: FakeCoordinator) -> None:
 @pytest.mark.parametrize(
     ("function", "options", "message"),
     [
-        (lambda run: None, {"each": pages([1]), "once_per": "run"}, r"function.*\(run\).*with \(run, item\)"),
-        (mail, {"each": lambda: [1], "once_per": "run"}, r"each=.*\(\).*with \(run, after\)"),
         (mail, {"every": 60}, r"function.*\(run, address, subject\).*with \(run\)"),
         (mail, {"on_error": lambda error: None}, r"on_error=.*with \(run, exception\)"),
     ],
@@ -204,11 +202,3 @@ def with_address(function: Callable[..., None]) -> Callable[..., None]:
 )
 def test_function_that_needs_no_arguments_is_accepted(tenure_local: FakeCoordinator, function: Any) -> None:
     assert tenure.job(tenure_local, "job")(function).run("a").state == "done"
-
-
-def test_loop_accepts_any_arguments(tenure_local: FakeCoordinator) -> None:
-    seen = []
-    job = tenure.job(tenure_local, "job", each=pages([1]), once_per="run")(lambda run, item: seen.append(run.args))
-    job.run("none")
-    job.run("two", "a", "b")
-    assert [list(args) for args in seen] == [[], ["a", "b"]]

@@ -19,7 +19,7 @@ from tenure.recipes import Limit
 from tenure.recipes.limit import AsyncLimit
 from tenure.testing import FakeCoordinator, JobDriver, eventually
 from tests.cli.support_cli import environ
-from tests.jobs.support_jobs import pages, stored
+from tests.jobs.support_jobs import stored
 
 Call = Callable[[], object]
 
@@ -128,10 +128,8 @@ def test_rate_limited_step_is_not_recorded_as_started(tenure_fake: FakeCoordinat
 @pytest.mark.quick
 def test_job_driver_does_not_wait_for_a_rate_limit(tenure_local: tenure.Coordinator) -> None:
     limit = Limit(tenure_local, "api", 1, per=3600, wait_time=0)
-    with JobDriver(
-        tenure.job(tenure_local, "job", each=pages(range(3)), once_per="run")(limit(lambda run, item: None))
-    ) as driver:
-        assert driver.run("a").state == "done"
+    with JobDriver(tenure.job(tenure_local, "job")(limit(lambda run: None))) as driver:
+        assert [driver.run(id).state for id in "abc"] == ["done"] * 3
     assert admitted(limit(lambda: None)) == 1
 
 

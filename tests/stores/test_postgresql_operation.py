@@ -228,12 +228,8 @@ def note(*arguments):
     with connection.cursor() as cursor:
         cursor.execute("INSERT INTO calls DEFAULT VALUES")
 
-def items(run, after):
-    note()
-    return [] if after else [1]
-
 for number in range(5):
-    job(f"job-{number}", cron="0 2 1 1 *", each=items, once_per="run")(lambda run, item: run.step("note", note))
+    job(f"job-{number}", cron="0 2 1 1 *")(lambda run: run.step("note", note))
 for number in range(3):
     scheduled(f"schedule-{number}", cron="0 2 1 1 *")(lambda due: note())
 django.core.management.execute_from_command_line(["manage.py", "tenure", "work"])
@@ -257,10 +253,7 @@ def test_idle_django_worker_holds_at_most_two_connections(server: DurablePostgre
             eventually(lambda: len(operator.jobs.names()) == 8, 30.0, "the worker has registered everything")
             for name in names:
                 operator.jobs.run_now(name)
-            # Each job lists its items twice and has one step.
-            eventually(
-                lambda: server.run(url, "SELECT count(*) FROM calls") == [(5 * 3 + 3,)], 30.0, "all jobs have run"
-            )
+            eventually(lambda: server.run(url, "SELECT count(*) FROM calls") == [(5 + 3,)], 30.0, "all jobs have run")
         eventually(lambda: set(sessions()) == {("tenure",)}, 10.0, "Django's own connections are closed")
         eventually(lambda: len(sessions()) <= 2, 30.0, "the worker is idle")
         until = time.monotonic() + 6.0

@@ -12,7 +12,7 @@ import pytest
 import tenure
 from tenure.jobs import AsyncRun, Run
 from tenure.testing import Crash, FakeCoordinator, JobDriver, every_crash
-from tests.jobs.support_jobs import QUICK, pages, states
+from tests.jobs.support_jobs import QUICK, states
 
 pytestmark = pytest.mark.quick
 
@@ -23,8 +23,6 @@ def declare(coordinator: tenure.Coordinator, form: str, function: Any, **options
     async def awaited(*args: object) -> None:
         function(*args)
 
-    if "each" in options:
-        options.setdefault("once_per", "run")
     if form == "blocking":
         return tenure.job(coordinator, "job", **options)(function)
     return tenure.aio.job(coordinator, "job", **options)(awaited)
@@ -108,11 +106,9 @@ def test_without_raise_errors_the_run_is_retried_until_it_fails(tenure_local: te
         (lambda run: run.step("a", lambda key: 1 / 0, retry_on=ZeroDivisionError), {}, ZeroDivisionError),
         (lambda run: [run.step("a", str), run.step("a", str)], {}, tenure.NonRetryableError),
         (lambda run, missing: None, {}, tenure.UsageError),
-        (print, {"each": lambda run, after: 1 / 0}, ZeroDivisionError),
-        (print, {"each": lambda run, after: "abc"}, tenure.NonRetryableError),
         (lambda run: 1 / 0, {"on_error": lambda run, error: int("x")}, ValueError),
     ],
-    ids=["step", "retry_on", "rejected run", "arguments", "each", "rejected page", "on_error"],
+    ids=["step", "retry_on", "rejected run", "arguments", "on_error"],
 )
 def test_every_kind_of_failure_is_raised(
     tenure_local: tenure.Coordinator, function: Any, options: dict[str, Any], expected: type[Exception]
@@ -138,24 +134,6 @@ def test_not_done_is_raised_only_when_no_attempts_are_left(tenure_local: tenure.
         driver.advance(59)
         with pytest.raises(tenure.NotDone):
             driver.advance(2)
-
-
-@both_forms
-def test_parallel_loop_runs_in_order_and_stops_at_a_failed_item(tenure_local: tenure.Coordinator, form: str) -> None:
-    items: list[int] = []
-
-    def work(run: Run, item: int) -> None:
-        items.append(item)
-        assert (item, run.attempt) != (2, 1)
-
-    job = declare(tenure_local, form, work, each=pages([1, 2, 3, 4]), item_concurrency=8, item_rate=0.001)
-    with JobDriver(job) as driver:
-        with pytest.raises(AssertionError):
-            driver.run("a")
-        assert items == [1, 2]
-        driver.advance(2)
-        assert items == [1, 2, 3, 4, 2]
-        assert not states(driver.coordinator)
 
 
 @both_forms

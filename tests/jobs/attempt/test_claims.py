@@ -33,7 +33,6 @@ from tests.jobs.support_jobs import (
     kill,
     only,
     open_keys,
-    pages,
     states,
     stepping,
     stored,
@@ -91,32 +90,6 @@ def test_frozen_worker_does_not_recreate_deleted_run(tenure_fake: FakeCoordinato
 
     tenure.job(tenure_fake, "job")(frozen(tenure_fake, meanwhile, ending)).run("a")
     assert stored_keys(tenure_fake, "job/run/") + open_keys(tenure_fake) == []
-
-
-@pytest.mark.parametrize("id_is_reused", [False, True])
-def test_frozen_worker_does_not_recreate_deleted_item(
-    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch, id_is_reused: bool
-) -> None:
-    items, charges = [1], Charges()
-    sleeper = tenure.job(tenure_fake, "job", each=pages(items), once_per="run")(lambda run, item: 1 / 0)
-    job = tenure.job(tenure_fake, "job", each=pages(items), once_per="run", retention=100)(
-        lambda run, item: run.step("mail", charges)
-    )
-    other = JobDriver(job)
-
-    def freeze() -> None:
-        tenure_fake.lose("job/job/a")
-        other.advance(1)
-        other.advance(110)
-        assert (charges.effects, stored_keys(tenure_fake, "job/run/", "job/item/")) == ({"ada": 1}, [])
-        if id_is_reused:
-            items.clear()
-            other.run("a")
-
-    before_write(monkeypatch, lambda key, _: key == "job/item/job/1/a", freeze)
-    sleeper.run("a")
-    other.advance(1)
-    assert (charges.effects, states(tenure_fake), open_keys(tenure_fake)) == ({"ada": 1}, {}, [])
 
 
 @pytest.mark.full
@@ -355,39 +328,30 @@ def test_worker_skips_run_held_by_job_run(tenure_fake: FakeCoordinator) -> None:
     assert tenure.job(tenure_fake, "job")(lambda run: driver.advance(0)).run("a").state == "done"
 
 
-def test_cancel_succeeds_when_loop_wins_every_write_conflict(
+def test_cancel_succeeds_when_the_worker_wins_every_write_conflict(
     coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    items: list[int] = []
-    job = tenure.job(coordinator, "job", each=lambda run, after: [(after or 0) + 1], once_per="run")(
-        lambda run, item: run.step("charge", lambda key: items.append(item))
-    )
+    calls: list[str] = []
+    turns = threading.Semaphore(0)
+
+    @tenure.job(coordinator, "job")
+    def job(run: Run) -> None:
+        while True:
+            run.step(f"charge {len(calls)}", calls.append)
+            turns.acquire(timeout=0.2)
 
     def fall_behind() -> None:
-        count = len(items)
-        eventually(lambda: len(items) > count + 1 or stored(coordinator).finished, 20)
+        count = len(calls)
+        turns.release(2)
+        eventually(lambda: len(calls) > count + 1 or stored(coordinator).finished, 20)
 
     operator = threading.current_thread()
     with job:
         job.submit("a")
-        eventually(lambda: items, 20)
+        eventually(lambda: calls, 20)
         before_write(monkeypatch, lambda key, _: key == RUN and threading.current_thread() is operator, fall_behind, -1)
         coordinator.jobs.cancel("job", "a")
-        count = len(items)
-    assert (stored(coordinator).state, len(items), open_keys(coordinator)) == ("cancelled", count, [])
+        count = len(calls)
+    assert (stored(coordinator).state, len(calls), open_keys(coordinator)) == ("cancelled", count, [])
     # The cancellation request must be removed, so that it cannot affect a later run with the same id.
     assert b"cancelling" not in coordinator.records.get("job/control/job").value  # type: ignore[union-attr]  # it was written
-
-
-@pytest.mark.full
-def test_cancel_of_a_loop_reaches_an_item_that_changes_meanwhile(
-    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    crash(tenure.job(tenure_fake, "job", each=pages([1]), once_per="run")(kill))
-
-    def save_progress() -> None:
-        without_loop(JobStorage(tenure_fake).save(stored(tenure_fake, "a:1")))
-
-    before_write(monkeypatch, lambda key, _: key == "job/item/job/1/a", save_progress)
-    tenure_fake.jobs.cancel("job", "a")
-    assert (stored(tenure_fake, "a:1").state, open_keys(tenure_fake)) == ("cancelled", [])

@@ -25,12 +25,12 @@ from tenure.jobs.worker.inline import InlineWorker
 from tenure.runtime.steps import without_loop
 from tenure.testing import FakeCoordinator, JobDriver
 from tests.contract.support_backend import plain
-from tests.jobs.support_jobs import DAY, QUICK, Killed, Service, open_keys, pages
+from tests.jobs.support_jobs import DAY, QUICK, Killed, Service, open_keys
 from tests.support import eventually
 
 KINDS = ("idempotent", "has a lookup", "neither")
 INTERVAL_S = 10
-LOOP = [1, 2, 3]
+SEVERAL = [1, 2, 3]
 # This timeout is only ever reached by advancing the fake clock.
 TIMEOUT_S = 1000
 CAMPAIGN = [pytest.mark.campaign, pytest.mark.timeout(1200)]
@@ -138,30 +138,44 @@ class Billing:
         faults: Faults,
         kind: str,
         people: list[int],
-        retry_after: float | None = None,
         **options: Any,
     ) -> None:
         self.coordinator, self.faults = coordinator, faults
         self._kind, self._people = kind, people
         self._service, self._doubts = Service(knows_keys=kind == "idempotent"), 0
         self._results: set[str] = set()
-        self._refuses, self._retry_after = {2}, retry_after
+        self._refuses = {2}
         self._hangs = {(1, "before"), (3, "after")} if "timeout" in options else set()
-        self.has_hung = False
         self.hang_ends = threading.Event()
         self._terms: dict[str, Any] = {"key_ttl": DAY} if kind == "idempotent" else {}
         if kind == "has a lookup":
             self._terms["lookup"] = self._service.by_key.get
-        each = pages(people) if len(people) > 1 else None
-        options = {"each": each, "once_per": "run" if each else None, **QUICK, **options}
-        self.job: Job = tenure.job(coordinator, "job", **options)(self._bill)
+        self.job: Job = tenure.job(coordinator, "job", **{**QUICK, **options})(self._function)
+
+    def _function(self, run: Run, who: int | None = None) -> None:
+        if who is None:
+            self._bill_everybody(run)
+        else:
+            self._bill(run, who)
+
+    def _bill_everybody(self, run: Run) -> None:
+        if len(self._people) == 1:
+            self._bill(run, *self._people)
+        else:
+            self.job.submit_many((f"{run.id}:{who}", who) for who in self._people)
+
+    def run_directly(self) -> None:
+        self.job.run("night")
+        for run in self.stored_runs():
+            if run.parent and not run.finished:
+                self.job.run(run.id, *run.args)
 
     def _charge(self, who: int, key: str) -> str:
         with self.faults.around():
             if who in self._refuses:
-                # Reject one call, so that every loop either retries an item or waits.
+                # Reject one call, so that one of the runs is retried.
                 self._refuses.remove(who)
-                raise tenure.NotDone(retry_after=self._retry_after)
+                raise tenure.NotDone
             self._hang(who, "before")
             result = self._service.charge(who, key)
             self._hang(who, "after")
@@ -170,7 +184,6 @@ class Billing:
     def _hang(self, who: int, when: str) -> None:
         if (who, when) in self._hangs:
             self._hangs.remove((who, when))
-            self.has_hung = True
             assert isinstance(self.coordinator, FakeCoordinator)
             self.coordinator.clock.advance(TIMEOUT_S + 1)
             assert self.hang_ends.wait(60)
@@ -179,13 +192,13 @@ class Billing:
     def has_begun(self) -> bool:
         return bool(self._service.effects)
 
-    def _bill(self, run: Run, who: int = 1) -> None:
+    def _bill(self, run: Run, who: int) -> None:
         self._results.add(run.step("charge", lambda key: self._charge(who, key), **self._terms))
 
     def stored_runs(self) -> list[StoredRun]:
         """Read the run records directly, because ``coordinator.jobs.runs`` would depend on the queue being correct."""
         records = self.coordinator.records
-        return [decode_run(*each) for prefix in ("job/run/", "job/item/") for each in records.list(prefix)]
+        return [decode_run(*each) for each in records.list("job/run/")]
 
     def submit(self, delay: float | None = None) -> None:
         """Retry the submission only until the run's record exists, so that recovery relies on the queue."""
@@ -236,12 +249,15 @@ class Billing:
 
 
 class UnpaidInvoices(Billing):
-    """A scheduled loop over ``WHERE NOT paid``. While the service is down, its calls take effect but time out."""
+    """Bills ``WHERE NOT paid`` on a schedule. While the service is down, its calls take effect but time out."""
 
     def __init__(self, coordinator: tenure.Coordinator, faults: Faults, kind: str, people: list[int]) -> None:
         self.unpaid, self.is_down = list(people), True
-        options: dict[str, Any] = {"every": INTERVAL_S, "once_per": "item", "backoff": (4 * INTERVAL_S, 4 * INTERVAL_S)}
-        super().__init__(coordinator, faults, kind, people, each=pages(self.unpaid), **options)
+        options: dict[str, Any] = {"every": INTERVAL_S, "backoff": (4 * INTERVAL_S, 4 * INTERVAL_S)}
+        super().__init__(coordinator, faults, kind, people, **options)
+
+    def _bill_everybody(self, run: Run) -> None:
+        self.job.submit_many((who, who) for who in self.unpaid)
 
     def _charge(self, who: int, key: str) -> str:
         result = super()._charge(who, key)
@@ -249,7 +265,7 @@ class UnpaidInvoices(Billing):
             raise TimeoutError
         return result
 
-    def _bill(self, run: Run, who: int = 1) -> None:
+    def _bill(self, run: Run, who: int) -> None:
         super()._bill(run, who)
         with self.faults.around():
             if who in self.unpaid:
@@ -260,7 +276,7 @@ class UnpaidInvoices(Billing):
 
 
 def by_calls_of_run(billing: Billing) -> None:
-    billing.finish(lambda: billing.job.run("night"))
+    billing.finish(billing.run_directly)
 
 
 def by_calls_of_run_with_threads(billing: Billing) -> None:
@@ -268,14 +284,9 @@ def by_calls_of_run_with_threads(billing: Billing) -> None:
 
     def work() -> None:
         billing.hang_ends.clear()
-        billing.has_hung = False
         with billing.faults.one_process():
             try:
-                billing.job.run("night")
-            except tenure.Unavailable:
-                # A hanging call advances the clock, so a read for another item that is in flight times out.
-                if not billing.has_hung:
-                    raise
+                billing.run_directly()
             finally:
                 billing.hang_ends.set()
 
@@ -358,11 +369,11 @@ def count_cases(
 @pytest.mark.parametrize("backend", [plain, *(pytest.param(each, marks=CAMPAIGN) for each in (memory, tenure.local))])
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.shows("K1")
-def test_fault_anywhere_in_a_loop_charges_each_customer_once(
+def test_fault_anywhere_in_a_parent_or_its_children_charges_each_customer_once(
     faults: Faults, error: Any, backend: Any, kind: str
 ) -> None:
     faults.error = error
-    assert count_cases(backend, faults, by_calls_of_run, kind, LOOP) > 45
+    assert count_cases(backend, faults, by_calls_of_run, kind, SEVERAL) > 45
 
 
 @pytest.mark.parametrize("error", [Killed, lost_response])
@@ -371,16 +382,16 @@ def test_fault_anywhere_in_a_loop_charges_each_customer_once(
 )
 @pytest.mark.parametrize("kind", [*(pytest.param(kind, marks=CAMPAIGN) for kind in KINDS[:2]), "neither"])
 @pytest.mark.shows("K1")
-def test_fresh_worker_finishes_a_loop_through_the_queue_after_a_fault_anywhere(
+def test_fresh_worker_finishes_a_parent_and_its_children_through_the_queue_after_a_fault_anywhere(
     faults: Faults, error: Any, way: Any, kind: str
 ) -> None:
     faults.error = error
-    assert count_cases(FakeCoordinator, faults, way, kind, LOOP) > 45
+    assert count_cases(FakeCoordinator, faults, way, kind, SEVERAL) > 45
 
 
 @pytest.mark.parametrize(
     ("backend", "people"),
-    [(memory, [1]), *(pytest.param(each, LOOP, marks=CAMPAIGN) for each in (memory, plain, tenure.local))],
+    [(memory, [1]), *(pytest.param(each, SEVERAL, marks=CAMPAIGN) for each in (memory, plain, tenure.local))],
 )
 @pytest.mark.shows("K1")
 def test_started_worker_finishes_after_a_crash_anywhere(faults: Faults, backend: Any, people: list[int]) -> None:
@@ -395,7 +406,7 @@ def test_started_worker_survives_lost_response_anywhere(
 ) -> None:
     monkeypatch.setattr(dispatcher, "POLL_S", 0.1)
     faults.error = lost_response
-    assert count_cases(backend, faults, by_a_started_worker, kind, LOOP, lease_time=3) > 45
+    assert count_cases(backend, faults, by_a_started_worker, kind, SEVERAL, lease_time=3) > 45
 
 
 @pytest.mark.shows("K1")
@@ -409,10 +420,10 @@ def test_second_crash_anywhere_in_the_recovery_charges_once(faults: Faults) -> N
     ("backend", "way", "kind"),
     [*((plain, by_calls_of_run, kind) for kind in KINDS), (FakeCoordinator, by_submit_and_fresh_workers, "neither")],
 )
-def test_every_pair_of_crashes_in_a_loop_charges_each_customer_once(
+def test_every_pair_of_crashes_in_a_parent_or_its_children_charges_each_customer_once(
     faults: Faults, backend: Any, way: Any, kind: str
 ) -> None:
-    assert count_cases(backend, faults, way, kind, LOOP, 2) > 1000
+    assert count_cases(backend, faults, way, kind, SEVERAL, 2) > 1000
 
 
 FAULTS_AND_KINDS = [
@@ -423,35 +434,14 @@ FAULTS_AND_KINDS = [
 
 
 @pytest.mark.parametrize(("error", "kind"), FAULTS_AND_KINDS)
-@pytest.mark.parametrize("retry_after", [None, pytest.param(0.0, marks=CAMPAIGN)])
-@pytest.mark.shows("K35")
-def test_fault_anywhere_among_concurrent_items_charges_each_customer_once(
-    faults: Faults, error: Any, kind: str, retry_after: float | None
-) -> None:
-    faults.error, people = error, [1, 2, 3, 4]
-    options: dict[str, Any] = {"item_concurrency": 3, "retry_after": retry_after}
-    assert count_cases(FakeCoordinator, faults, by_calls_of_run_with_threads, kind, people, **options) > 30
-
-
-@pytest.mark.campaign
-@pytest.mark.timeout(1200)
-def test_every_pair_of_crashes_among_concurrent_items_charges_each_customer_once(faults: Faults) -> None:
-    assert (
-        count_cases(FakeCoordinator, faults, by_calls_of_run_with_threads, "neither", LOOP, 2, item_concurrency=3) > 400
-    )
-
-
-@pytest.mark.parametrize(("error", "kind"), FAULTS_AND_KINDS)
-@pytest.mark.parametrize(
-    ("people", "width"), [([1], 1), *(pytest.param(LOOP, width, marks=CAMPAIGN) for width in (1, 3))]
-)
+@pytest.mark.parametrize("people", [[1], pytest.param(SEVERAL, marks=CAMPAIGN)])
 @pytest.mark.shows("K34")
 def test_fault_anywhere_around_a_timeout_charges_each_customer_once(
-    faults: Faults, monkeypatch: pytest.MonkeyPatch, error: Any, kind: str, people: list[int], width: int
+    faults: Faults, monkeypatch: pytest.MonkeyPatch, error: Any, kind: str, people: list[int]
 ) -> None:
     monkeypatch.setattr(supervisor, "WAIT_MAX_S", 0.002)
     faults.error = error
-    options: dict[str, Any] = {"timeout": TIMEOUT_S, "lease_time": 3600, "item_concurrency": width}
+    options: dict[str, Any] = {"timeout": TIMEOUT_S, "lease_time": 3600}
     assert count_cases(FakeCoordinator, faults, by_calls_of_run_with_threads, kind, people, **options) > 20
 
 
@@ -498,7 +488,8 @@ def by_the_schedule_through_an_outage(billing: Billing) -> None:
 
 
 @pytest.mark.parametrize(("error", "kind"), FAULTS_AND_KINDS)
-@pytest.mark.parametrize("invoices", [[1], pytest.param(LOOP, marks=CAMPAIGN)])
+@pytest.mark.parametrize("invoices", [[1], pytest.param(SEVERAL, marks=CAMPAIGN)])
+@pytest.mark.shows("L10")
 def test_fault_anywhere_in_an_outage_that_outlasts_the_interval_charges_each_invoice_once(
     faults: Faults, error: Any, kind: str, invoices: list[int]
 ) -> None:

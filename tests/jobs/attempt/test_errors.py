@@ -12,7 +12,7 @@ import tenure
 from tenure.jobs import AsyncRun, Run
 from tenure.jobs.storage import JobStorage
 from tenure.testing import FakeCoordinator, JobDriver
-from tests.jobs.support_jobs import DAY, QUICK, crash, kill, pages, states, stepping
+from tests.jobs.support_jobs import DAY, QUICK, crash, kill, stepping
 
 pytestmark = pytest.mark.quick
 
@@ -32,7 +32,6 @@ def test_only_exceptions_in_retry_on_prove_that_nothing_happened(
     assert stepping(tenure_local, str).run("a").state == state
 
 
-@pytest.mark.parametrize("loop", [False, True])
 @pytest.mark.parametrize(
     ("error", "max_attempts", "has_traceback"),
     [
@@ -49,15 +48,10 @@ def test_rejected_call_is_logged_without_traceback_if_retried(
     error: Exception,
     max_attempts: int,
     has_traceback: bool,
-    loop: bool,
 ) -> None:
-    tenure.job(
-        tenure_local,
-        "job",
-        each=pages([1]) if loop else None,
-        once_per="run" if loop else None,
-        max_attempts=max_attempts,
-    )(lambda run, *item: run.step("call", raising(error), key_ttl=DAY, retry_on=(ConnectionRefusedError,))).run("a")
+    tenure.job(tenure_local, "job", max_attempts=max_attempts)(
+        lambda run: run.step("call", raising(error), key_ttl=DAY, retry_on=(ConnectionRefusedError,))
+    ).run("a")
     logged = [
         each for each in caplog.records if each.getMessage().startswith(("job.failing", "job.waiting", "job.failed"))
     ]
@@ -68,7 +62,7 @@ def test_bad_retry_on_fails_the_run_before_the_call(tenure_local: tenure.Coordin
     assert "retry_on must be" in str(stepping(tenure_local, pytest.fail, retry_on=["OSError"]).run("a").error)
 
 
-def test_non_retryable_error_fails_the_run_or_the_item_immediately(tenure_local: tenure.Coordinator) -> None:
+def test_non_retryable_error_fails_the_run_immediately(tenure_local: tenure.Coordinator) -> None:
     declined = raising(tenure.NonRetryableError("declined"))
     state = stepping(tenure_local, declined, key_ttl=DAY).run("a")
     assert (state.state, state.error, "in do" in str(state.traceback)) == (
@@ -76,8 +70,6 @@ def test_non_retryable_error_fails_the_run_or_the_item_immediately(tenure_local:
         "NonRetryableError: declined",
         True,
     )
-    assert tenure.job(tenure_local, "loop", each=pages([1]), once_per="run")(declined).run("a").state == "done"
-    assert states(tenure_local, "loop") == {"a:1": "failed"}
 
 
 def test_run_is_not_retried_before_retry_after(tenure_fake: FakeCoordinator) -> None:
@@ -117,17 +109,17 @@ def test_on_error_is_called_after_each_failed_attempt_even_if_it_raises(
     assert caplog.text.count("job.on_error_failed") == 2
 
 
-def test_on_error_receives_item_of_asyncio_loop(tenure_local: tenure.Coordinator) -> None:
+def test_on_error_of_an_asyncio_job_is_awaited(tenure_local: tenure.Coordinator) -> None:
     seen: list[object] = []
 
     async def on_error(run: AsyncRun, exception: BaseException) -> None:
-        seen.append((run.item, type(exception)))
+        seen.append((run.args, type(exception)))
 
-    @tenure.aio.job(tenure_local, "job", each=pages([0, 1]), once_per="run", on_error=on_error)
-    async def job(run: AsyncRun, item: int) -> float:
-        return 1 / item
+    @tenure.aio.job(tenure_local, "job", on_error=on_error)
+    async def job(run: AsyncRun, number: int) -> float:
+        return 1 / number
 
-    assert (asyncio.run(job.run("a")).state, seen) == ("done", [(0, ZeroDivisionError)])
+    assert (asyncio.run(job.run("a", 0)).state, seen) == ("waiting", [((0,), ZeroDivisionError)])
 
 
 def test_on_error_is_called_when_run_fails_after_worker_death(tenure_local: tenure.Coordinator) -> None:
@@ -197,3 +189,21 @@ def test_step_traceback_starts_in_job_function(tenure_local: tenure.Coordinator)
     ]
     names = [[line.split()[-1] for line in str(each.traceback).splitlines()] for each in found]
     assert names == [["blocking", "do"], ["awaited", "send"]]
+
+
+@pytest.mark.shows("M20")
+def test_cancel_ends_a_run_with_its_reason_and_without_an_alarm(tenure_fake: FakeCoordinator) -> None:
+    errors: list[object] = []
+    declare = tenure.job(tenure_fake, "job", on_error=lambda *args: errors.append(args))
+    run = declare(lambda run: run.step("charge", raising(tenure.Cancel("card declined")))).run("a")
+    assert (run.state, run.error, errors, tenure_fake.jobs.problems()) == ("cancelled", "card declined", [], [])
+    with pytest.raises(tenure.UsageError, match="final"):
+        tenure_fake.jobs.retry("job", "a")
+
+
+def test_cancel_before_a_step_does_not_hide_its_unknown_call(tenure_fake: FakeCoordinator) -> None:
+    stepping(tenure_fake, raising(TimeoutError()), key_ttl=DAY).run("a")
+    job = tenure.job(tenure_fake, "job")(raising(tenure.Cancel("the order was withdrawn")))
+    assert job.run("a").state == "in_doubt"
+    tenure_fake.jobs.resolve("job", "a", done=True)
+    assert job.run("a").state == "cancelled"

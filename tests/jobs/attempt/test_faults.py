@@ -32,7 +32,6 @@ from tests.jobs.support_jobs import (
     frozen,
     kill,
     only,
-    pages,
     states,
     stepping,
     stored,
@@ -40,7 +39,6 @@ from tests.jobs.support_jobs import (
     sweep_now,
 )
 from tests.jobs.support_schedules import advance_until
-from tests.support import eventually
 
 pytestmark = pytest.mark.quick
 
@@ -231,43 +229,23 @@ def test_new_key_bypasses_error_cached_by_service(coordinator: tenure.Coordinato
 
 
 @pytest.mark.shows("K4")
-@pytest.mark.parametrize("has_step", [False, True])
-def test_item_that_kills_its_process_fails_alone(coordinator: tenure.Coordinator, has_step: bool) -> None:
-    done: list[int] = []
-
-    @tenure.job(coordinator, "job", each=pages([1, 2, 3]), once_per="run", **QUICK)
-    def job(run: Run, item: int) -> None:
-        if item == 2:
-            kill()
-        run.step("note", lambda key: done.append(item)) if has_step else done.append(item)
-
+def test_child_that_kills_its_process_fails_alone(coordinator: tenure.Coordinator) -> None:
+    job = tenure.job(coordinator, "job", **QUICK)(lambda run: run.id == "a" and kill())
+    assert tenure.job(coordinator, "parent")(lambda run: job.submit_many([("a",), ("b",)])).run("night").state == "done"
     for _ in range(5):
         crash(job)
-    assert job.run("a").state == "done"
-    assert (done, states(coordinator)) == ([1, 3], {"a:2": "failed"})
+    assert [job.run(id).state for id in "ab"] == ["failed", "done"]
 
 
 @pytest.mark.shows("K7")
-def test_started_item_finishes_after_each_stops_returning_it(tenure_fake: FakeCoordinator) -> None:
-    tenants, mailed = [1, 2, 3], []
-
-    def bill(run: Run, tenant: int) -> None:
-        if tenant == 2 and 2 in tenants:
-            tenants[:] = [0, 1, 4]
-        run.step("mail", lambda key: mailed.append(tenant), key_ttl=DAY)
-
-    job = tenure.job(tenure_fake, "job", each=pages(tenants), once_per="run")(bill)
-    assert JobDriver(job, Crash("before", skip=1)).run("a").state == "done"
-    assert mailed == [1, 2, 4]
-
-
-def test_item_is_not_lost_to_another_run_with_its_id(coordinator: tenure.Coordinator) -> None:
-    job = tenure.job(
-        coordinator, "job", each=lambda run, after: [1] if run.id == "a" and not after else [], once_per="run"
-    )(lambda run, item: 1 / 0)
-    job.submit("a:1")
-    assert [job.run(id).state for id in ("a", "a:1")] == ["done", "done"]
-    assert states(coordinator) == {"a:1": "waiting"}
+def test_child_finishes_after_its_parent_has_stopped_listing_it(tenure_fake: FakeCoordinator) -> None:
+    lists, mailed = [[1, 2], [1, 3]], list[str]()
+    mail = tenure.job(tenure_fake, "mail")(lambda run: mailed.append(run.id))
+    job = tenure.job(tenure_fake, "job")(lambda run: mail.submit_many((tenant,) for tenant in lists.pop(0)))
+    with JobDriver([job, mail], Crash("end")) as driver:
+        assert driver.run("a").state == "done"
+        driver.advance(0)
+    assert sorted(mailed) == ["1", "2", "3"]
 
 
 # Submitting twice.
@@ -337,14 +315,6 @@ def test_rollback_leaves_runs_of_the_higher_version_waiting(coordinator: tenure.
     assert charges.effects == {"ada": 2}
 
 
-def test_retry_with_version_reassigns_an_item(coordinator: tenure.Coordinator) -> None:
-    each = pages([1])
-    tenure.job(coordinator, "job", each=each, once_per="run", version=2)(lambda run, item: 1 / 0).run("a")
-    coordinator.jobs.retry("job", "a:1", version=1)
-    tenure.job(coordinator, "job", each=each, once_per="run")(lambda run, item: None).run("a")
-    assert states(coordinator) == {}
-
-
 @pytest.mark.shows("K10")
 def test_pause_below_drains_only_the_old_version_and_can_be_undone(coordinator: tenure.Coordinator) -> None:
     old, new = stepping(coordinator, str), stepping(coordinator, str, version=2)
@@ -406,7 +376,7 @@ def test_result_that_is_reported_during_the_last_lookup_prevents_the_repeat(
 
     def worker_is_first(key: str, value: bytes) -> bool:
         if key.startswith("job/resolution/"):
-            tenure_fake.records.put(key, b'{"format":2,"done":true,"by":"worker","at":0}')
+            tenure_fake.records.put(key, b'{"format":3,"done":true,"by":"worker","at":0}')
         return False
 
     before_write(monkeypatch, worker_is_first, print)
@@ -415,19 +385,17 @@ def test_result_that_is_reported_during_the_last_lookup_prevents_the_repeat(
 
 @pytest.mark.shows("K11")
 def test_stale_resolution_does_not_resolve_later_call(coordinator: tenure.Coordinator) -> None:
-    """An item must not reuse its tokens, even on a backend that counts versions per key."""
-    job = tenure.job(coordinator, "job", each=pages([1]), once_per="run", **QUICK)(
-        lambda run, item: run.step("charge", lambda key: 1 / 0)
-    )
+    """A run must not reuse its tokens, even on a backend that counts versions per key."""
+    job = tenure.job(coordinator, "job", **QUICK)(lambda run: run.step("charge", lambda key: 1 / 0))
     job.run("a")
     tokens: list[int] = []
     for _ in range(3):
-        assert only(coordinator).state == "in_doubt"
+        assert job.run("a").state == "in_doubt"
         for stale in tokens:
             with pytest.raises(VersionConflictError):
-                coordinator.jobs.resolve("job", "a:1", done=False, token=stale)
+                coordinator.jobs.resolve("job", "a", done=False, token=stale)
         tokens.append(doubt_of(coordinator).token)
-        coordinator.jobs.resolve("job", "a:1", done=False, token=tokens[-1])
+        coordinator.jobs.resolve("job", "a", done=False, token=tokens[-1])
         job.run("a")
 
 
@@ -566,20 +534,19 @@ def test_step_without_keys_is_refused_on_a_store_that_may_lose_writes(monkeypatc
 
 
 def test_id_is_forgotten_after_its_retention_unless_an_open_run_needs_it(tenure_fake: FakeCoordinator) -> None:
-    job = tenure.job(tenure_fake, "job", each=pages([1]), once_per="run", **QUICK, retention=100)(
-        lambda run, item: run.id == "a" and run.step("charge", lambda key: 1 / 0)
+    job = tenure.job(tenure_fake, "job", **QUICK, retention=100)(
+        lambda run: run.id == "a" and run.step("charge", lambda key: 1 / 0)
     )
     with JobDriver(job, raise_errors=False) as driver:
         driver.run("a")
         driver.run("b")
         driver.advance(90)
         assert not job.submit("b")
-        tenure_fake.jobs.resolve("job", "a:1", done=True)
+        tenure_fake.jobs.resolve("job", "a", done=True)
         tenure_fake.clock.advance(101)
         sweep_now(job)
         assert job.submit("b")
         driver.advance(0)
-        # An item that has failed before is kept a tenth longer.
         driver.advance(111)
     left = {key.split("/")[1] for key in stored_keys(tenure_fake, "job/")}
     assert left <= {"about", "history", "notify", "swept", "worker"}
@@ -702,19 +669,10 @@ def test_deleted_cursor_does_not_repeat_runs_that_were_deleted(tenure_fake: Fake
     assert len(ids) == len(set(ids)) > 45
 
 
-def test_item_that_keeps_killing_its_worker_backs_off_while_the_loop_continues(tenure_fake: FakeCoordinator) -> None:
-    crashing, handled = {1}, []
-    job = tenure.job(tenure_fake, "job", each=pages([1, 2]), once_per="run")(
-        lambda run, item: run.step(
-            "call", lambda key: kill() if item in crashing else handled.append(item), key_ttl=3600
-        )
-    )
+def test_run_that_keeps_killing_its_worker_backs_off_and_then_finishes(tenure_fake: FakeCoordinator) -> None:
+    job = tenure.job(tenure_fake, "job")(lambda run: run.attempt < 3 and kill())
     for _ in range(2):
         crash(job)
-    assert job.run("a").state == "done"
-    assert tenure_fake.jobs.run("job", "a:1").state == "waiting"
-    crashing.clear()
+    assert job.run("a").state == "waiting"
     tenure_fake.clock.advance(600)
-    with job:
-        eventually(lambda: tenure_fake.jobs.run("job", "a:1").state == "done", 30)
-    assert handled == [2, 1]
+    assert job.run("a").state == "done"

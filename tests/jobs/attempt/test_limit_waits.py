@@ -174,22 +174,21 @@ def test_slot_of_another_limit_does_not_make_the_attempt_count(coordinator: tenu
         assert tenure.job(coordinator, "job", max_attempts=1)(function).run("a").state == "waiting"
 
 
-@pytest.mark.parametrize("each", [None, lambda run, after: [] if after else [1]], ids=["run", "loop"])
-def test_shutdown_returns_a_waiting_run_to_the_queue(coordinator: tenure.Coordinator, each: Any) -> None:
+def test_shutdown_returns_a_waiting_run_to_the_queue(coordinator: tenure.Coordinator) -> None:
     limit = Limit(coordinator, "mail", 1, wait_time=60)
     blocker = coordinator.acquire("mail")
     calls: list[str] = []
     cleaned = threading.Event()
     assert blocker is not None
 
-    def function(run: Any, *item: int) -> None:
+    def function(run: Any) -> None:
         try:
             with limit:
                 calls.append(run.id)
         finally:
             cleaned.set()
 
-    declare = tenure.job(coordinator, "job", each=each, once_per="run" if each else None, max_attempts=1)
+    declare = tenure.job(coordinator, "job", max_attempts=1)
     with declare(function) as job:
         job.submit("a")
         eventually(lambda: coordinator.state("mail").waiters, 10)

@@ -19,7 +19,7 @@ from tenure.jobs.attempt.invocation import Invocation
 from tenure.jobs.storage import JobStorage
 from tenure.jobs.worker.dispatcher import JobDispatcher
 from tenure.testing import FakeCoordinator
-from tests.jobs.support_jobs import DAY, QUICK, before_write, pages, states, stored
+from tests.jobs.support_jobs import DAY, QUICK, before_write, states, stored
 from tests.jobs.support_schedules import advance_until
 from tests.jobs.support_timeouts import TIMEOUT_S, Timeouts
 from tests.support import eventually
@@ -82,13 +82,10 @@ def test_timeout_fails_the_attempt_with_the_stack_and_a_late_result_resolves_the
     assert (job.run("a").state, results) == ("done", ["late"])
 
 
-@pytest.mark.parametrize("loop", [False, True])
-def test_abandoned_thread_begins_no_step_and_its_leases_fail(
-    tenure_fake: FakeCoordinator, hang: Hang, loop: bool
-) -> None:
+def test_abandoned_thread_begins_no_step_and_its_leases_fail(tenure_fake: FakeCoordinator, hang: Hang) -> None:
     refused, checked = list[str](), threading.Event()
 
-    def function(run: Run, item: int = 1) -> None:
+    def function(run: Run) -> None:
         if checked.is_set():
             tenure_fake.records.put("fenced", b"2", lease=tenure.assert_leader("rows"))
             return
@@ -107,79 +104,63 @@ def test_abandoned_thread_begins_no_step_and_its_leases_fail(
                 refused.append(type(error).__name__)
         checked.set()
 
-    job = tenure.job(
-        tenure_fake,
-        "job",
-        timeout=5,
-        resources=["rows"],
-        each=pages([1, 2]) if loop else None,
-        once_per="run" if loop else None,
-        **QUICK,
-    )(function)
-    assert hang.time_out(tenure_fake, lambda: job.run("a")).state == ("ready" if loop else "waiting")
+    job = tenure.job(tenure_fake, "job", timeout=5, resources=["rows"], **QUICK)(function)
+    assert hang.time_out(tenure_fake, lambda: job.run("a")).state == "waiting"
     hang.over.set()
     assert checked.wait(60)
     assert refused == ["NotLeaderError", "NotLeaderError", "FencedError", "FencedError", "ClaimLost"]
-    assert states(tenure_fake)["a:1" if loop else "a"] == "waiting"
+    assert states(tenure_fake)["a"] == "waiting"
     eventually(lambda: job.run("a").state == "done", 20)
 
 
 @pytest.mark.shows("L14")
 @pytest.mark.parametrize("ending", ["returns", "cancelled"])
-@pytest.mark.parametrize("loop", [False, True], ids=["run", "item"])
 def test_abandoned_thread_keeps_its_resources_and_is_reported(
-    tenure_local: tenure.Coordinator, hang: Hang, monkeypatch: pytest.MonkeyPatch, loop: bool, ending: str
+    tenure_local: tenure.Coordinator, hang: Hang, monkeypatch: pytest.MonkeyPatch, ending: str
 ) -> None:
     monkeypatch.setattr(supervisor, "CANCEL_POLL_S", 0.05)
     users: list[str] = []
 
-    def function(run: Run, item: int = 1) -> None:
-        users.append(f"{run.id}{item}")
-        if run.id == "a" and item == 1:
+    def function(run: Run) -> None:
+        users.append(run.id)
+        if run.id == "a":
             hang.beyond_the_timeout()
 
-    each: dict[str, Any] = {"each": pages([1, 2]), "once_per": "run"} if loop else {}
-    job = tenure.job(tenure_local, "job", timeout=TIMEOUT_S, resources=["rows"], **each, **QUICK)(function)
+    job = tenure.job(tenure_local, "job", timeout=TIMEOUT_S, resources=["rows"], **QUICK)(function)
     other = tenure.job(tenure_local, "other", resources=["rows"])(function)
-    id = "a:1" if loop else "a"
     with job:
         job.submit("a")
         assert hang.began.wait(20)
-        eventually(lambda: states(tenure_local)[id] == "waiting", 20)
+        eventually(lambda: states(tenure_local)["a"] == "waiting", 20)
         (problem,) = tenure_local.jobs.problems()
-        assert f"Run {id} has timed out" in problem.message
+        assert "Run a has timed out" in problem.message
         assert "keeps the job's resources" in problem.message
-        assert (other.run("b").state, users) == ("ready", ["a1"])
-        hang.over.set() if ending == "returns" else tenure_local.jobs.cancel("job", id)
+        assert (other.run("b").state, users) == ("ready", ["a"])
+        hang.over.set() if ending == "returns" else tenure_local.jobs.cancel("job", "a")
         eventually(lambda: other.run("b").state == "done" and not states(tenure_local), 20)
     eventually(lambda: not tenure_local.jobs.problems(), 20)
 
 
 @pytest.mark.shows("L14")
-@pytest.mark.parametrize("loop", [False, True], ids=["run", "item"])
 def test_hanging_run_leaves_two_threads_in_all_workers_and_does_not_stop_its_job(
-    coordinator: tenure.Coordinator, hang: Hang, monkeypatch: pytest.MonkeyPatch, loop: bool
+    coordinator: tenure.Coordinator, hang: Hang, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(hanging, "RECHECK_S", (0.1, 0.1))
     threads: list[int] = []
 
-    def function(run: Run, item: int = 1) -> None:
-        if run.id == "a" and item == 1:
+    def function(run: Run) -> None:
+        if run.id == "a":
             threads.append(run.attempt)
             hang.beyond_the_timeout()
 
-    each: dict[str, Any] = {"each": pages([1, 2]), "once_per": "run"} if loop else {}
-    workers = [
-        tenure.job(coordinator, "job", timeout=TIMEOUT_S, concurrency=1, **each, **QUICK)(function) for _ in range(2)
-    ]
-    id = "a:1" if loop else "a"
+    workers = [tenure.job(coordinator, "job", timeout=TIMEOUT_S, concurrency=1, **QUICK)(function) for _ in range(2)]
     with workers[0], workers[1]:
         workers[0].submit("a")
         eventually(lambda: any("still running" in str(run.error) for run in coordinator.jobs.runs("job")), 20)
         workers[0].submit("b")
-        eventually(lambda: list(states(coordinator)) == [id], 20)
+        eventually(lambda: list(states(coordinator)) == ["a"], 20)
         assert len(threads) == 2
-        assert [f"Run {id} has timed out" in each.message for each in coordinator.jobs.problems()] == [True]
+        assert ["Run a has timed out" in each.message for each in coordinator.jobs.problems()] == [True]
         hang.over.set()
         eventually(lambda: not states(coordinator), 20)
 
@@ -352,20 +333,18 @@ def test_worker_with_too_many_hung_calls_reports_that_and_continues_when_they_re
         eventually(lambda: not states(tenure_local) and not tenure_local.jobs.problems(), 20)
 
 
-def test_runs_see_neither_the_context_nor_the_thread_state_of_earlier_ones(tenure_local: tenure.Coordinator) -> None:
-    tenant, local, seen = contextvars.ContextVar("tenant", default=""), threading.local(), list[object]()
+def test_runs_do_not_see_the_context_of_earlier_ones(tenure_local: tenure.Coordinator) -> None:
+    tenant, seen = contextvars.ContextVar("tenant", default=""), list[str]()
 
-    @tenure.job(tenure_local, "job", concurrency=1, each=pages([1, 2]), once_per="run")
-    def job(run: Run, item: int) -> None:
-        seen.append((tenant.get(), getattr(local, "tenant", run.id) == run.id))
+    @tenure.job(tenure_local, "job", concurrency=1)
+    def job(run: Run) -> None:
+        seen.append(tenant.get())
         tenant.set(run.id)
-        local.tenant = run.id
 
     with job:
-        job.submit("a")
-        job.submit("b")
+        job.submit_many((id,) for id in range(4))
         eventually(lambda: len(seen) == 4, 20)
-    assert seen == [("", True)] * 4
+    assert seen == [""] * 4
 
 
 def test_call_that_is_refused_after_its_timeout_still_uses_up_an_attempt(

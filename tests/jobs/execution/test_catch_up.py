@@ -10,7 +10,7 @@ import tenure
 from tenure.jobs import Run
 from tenure.jobs.model.records import SKIPS_KEPT
 from tenure.testing import FakeCoordinator, JobDriver
-from tests.jobs.support_jobs import DAY, Service, pages
+from tests.jobs.support_jobs import DAY, Service
 from tests.jobs.support_schedules import KINDS, PATIENCE_S, PERIOD, Timeline, advance_until, periodic
 from tests.support import eventually
 
@@ -67,14 +67,18 @@ def test_no_catch_up_before_first_start(tenure_fake: FakeCoordinator, kind: str)
 def test_customers_are_charged_once_after_a_week_of_downtime(tenure_fake: FakeCoordinator) -> None:
     times, service = Timeline(tenure_fake, every=DAY), Service()
 
-    @tenure.job(tenure_fake, "job", cron="0 0 * * *", each=pages([1, 2, 3]), once_per="run")
-    def billing(run: Run, customer: int) -> None:
+    @tenure.job(tenure_fake, "bill")
+    def bill(run: Run, customer: int) -> None:
         run.step("charge", lambda key: service.charge(customer, key), key_ttl=DAY)
+
+    @tenure.job(tenure_fake, "job", cron="0 0 * * *")
+    def billing(run: Run) -> None:
+        bill.submit_many((f"{run.id}:{customer}", customer) for customer in (1, 2, 3))
 
     with JobDriver(billing):
         pass
     tenure_fake.clock.advance(7 * DAY)
-    with JobDriver(billing) as driver:
+    with JobDriver([billing, bill]) as driver:
         driver.advance(PERIOD)
     assert (service.effects, times.skipped()) == ({1: 1, 2: 1, 3: 1}, [(1, 6, "missed")])
 

@@ -15,8 +15,9 @@ import pytest
 import tenure
 from tenure.jobs.decorators import definition_of
 from tenure.jobs.storage import JobStorage
+from tenure.jobs.sweep import sweep
 from tenure.runtime.steps import without_loop
-from tests.jobs.support_jobs import DAY, sweep_unconditionally
+from tests.jobs.support_jobs import DAY
 from tests.jobs.support_schedules import PATIENCE_S, periodic, problem_ids
 from tests.stores.support_postgresql import DurablePostgres
 from tests.support import eventually
@@ -69,7 +70,7 @@ def test_wrong_clock_causes_no_duplicate_or_mistimed_runs(
             eventually(lambda: coordinator.jobs.run(mail.name, id).state == "done", PATIENCE_S)
 
         def sweep_and_tick() -> None:
-            without_loop(sweep_unconditionally(definition_of(mail), JobStorage(coordinator)))
+            without_loop(sweep(definition_of(mail), JobStorage(coordinator)))
             # Any operator command makes the worker check its schedule and its clocks.
             coordinator.jobs.pause(billing.name, below=1)
             coordinator.jobs.resume(billing.name)

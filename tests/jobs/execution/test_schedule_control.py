@@ -253,7 +253,7 @@ def test_requested_run_that_a_later_pause_stops_is_no_longer_offered_to_workers(
         tenure_fake.jobs.pause("job")
         driver.advance(30)
         assert attempts == [1]
-        assert list(without_loop(JobStorage(tenure_fake).queue_sizes("open/"))) == ["open/waiting/job/run/"]
+        assert list(without_loop(JobStorage(tenure_fake).queue_sizes("open/"))) == ["open/waiting/job/"]
         tenure_fake.jobs.resume("job")
         driver.advance(0)
         assert attempts == [1, 2]

@@ -11,7 +11,7 @@ import pytest
 from tenure.core.backend import Loss, with_loss
 from tenure.jobs.model import incidents
 from tenure.jobs.model.incidents import PERIODS_KEPT, Answer, Incidents, incidents_of
-from tenure.jobs.model.records import IncidentLog, LoopItem, LostPeriod, OncePer, Origin, StoredRun
+from tenure.jobs.model.records import IncidentLog, LostPeriod, Origin, StoredRun
 
 pytestmark = [pytest.mark.quick, pytest.mark.shows("K13")]
 
@@ -34,9 +34,8 @@ SITUATIONS = {
 }
 
 
-def run(created: float, revision: int, item: OncePer | None = None, **origin: Any) -> StoredRun:
-    part = item and LoopItem(1, "loop", item, 120.0)
-    return StoredRun("a", "instance", created, 1, origin=Origin(**origin), first_revision=revision, item=part)
+def run(created: float, revision: int, **origin: Any) -> StoredRun:
+    return StoredRun("a", "instance", created, 1, origin=Origin(**origin), first_revision=revision)
 
 
 RUNS = {
@@ -53,10 +52,6 @@ RUNS = {
     "new-request": run(350, 70, due_ms=290_000, requested=True),
     "old-row": run(160, 70, outbox_written=160),
     "new-row": run(310, 70, outbox_written=310),
-    "item-old-loop": run(500, 49, "run"),
-    "item-new-loop": run(350, 70, "run"),
-    "first-scan": run(350, 70, "item"),
-    "second-scan": run(450, 80, "item", unscanned_ms=350_000),
     "schedule": run(10, 49, single_attempt=True),
 }
 # A number is the time since which the run's steps may have been executed, and a dash means that it is not affected.
@@ -75,10 +70,6 @@ old-request    160    hold       -             160       160       cancel
 new-request    -      -          -             -         290       cancel
 old-row        160    hold       -             160       160       cancel
 new-row        -      -          -             -         -         -
-item-old-loop  120    hold       -             150       150       cancel
-item-new-loop  -      -          -             -         -         -
-first-scan     100    hold       -             150       150       -
-second-scan    120    hold       -             -         -         -
 schedule       hold   hold       -             fail      fail      cancel
 """
 HEADER, *ROWS = (line.split() for line in TABLE.strip().splitlines())

@@ -1,4 +1,4 @@
-"""Tests for the supported types of ids, arguments, items and results, and for results that cannot be stored."""
+"""Tests for the supported types of ids, arguments and results, and for results that cannot be stored."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tenure.jobs import Run
 from tenure.jobs.attempt.placeholder import MissingResult
 from tenure.jobs.submission import ARGUMENTS_MAX_BYTES
 from tenure.testing import FakeCoordinator
-from tests.jobs.support_jobs import DAY, QUICK, crash, kill, pages, states
+from tests.jobs.support_jobs import DAY, QUICK, crash, kill
 
 pytestmark = pytest.mark.quick
 
@@ -66,61 +66,6 @@ def test_size_of_arguments_counts_utf8_bytes(tenure_local: tenure.Coordinator) -
         job.submit("b", most + "x")
 
 
-@pytest.mark.parametrize(
-    "items",
-    [
-        [ADA, BOB],
-        [Decimal("1.50"), Decimal(2)],
-        [date(2026, 1, 1), date(2026, 1, 2)],
-        [REPEATED_HOUR, datetime(2027, 1, 1, tzinfo=timezone.utc)],
-        [("a", "b,c", ADA), ("a,b", "c", ADA)],
-    ],
-    ids=lambda items: type(items[0]).__name__,
-)
-def test_items_keep_their_type_and_key_when_they_are_retried(
-    tenure_local: tenure.Coordinator, items: list[Any]
-) -> None:
-    calls: list[tuple[str, str]] = []
-
-    @tenure.job(tenure_local, "job", each=pages(items, 1), once_per="run", **QUICK)
-    def job(run: Run, item: object) -> None:
-        def do(key: str) -> None:
-            calls.append((repr(item), key))
-            if run.attempt == 1:
-                raise OSError
-
-        run.step("charge", do, key_ttl=DAY)
-
-    assert (job.run("a").state, states(tenure_local)) == ("done", {})
-    assert sorted(item for item, _ in calls) == sorted(map(repr, items * 2))
-    assert len(set(calls)) == len({key for _, key in calls}) == 2
-
-
-def test_uuid_item_has_the_key_of_its_string() -> None:
-    keys: list[str] = []
-    for item in (ADA, str(ADA)):
-        with tenure.local() as coordinator:
-            tenure.job(coordinator, "job", each=pages([item]), once_per="run")(
-                lambda run, _: run.step("charge", keys.append)
-            ).run("a")
-    assert keys[0] == keys[1]
-
-
-@pytest.mark.parametrize("items", [[1.5], [(1, None)], [(1, "a"), (1, 2)], [1, ADA]], ids=repr)
-def test_bad_item_fails_the_run(tenure_local: tenure.Coordinator, items: list[Any]) -> None:
-    state = tenure.job(tenure_local, "job", each=lambda run, after: items, once_per="run")(lambda run, item: None).run(
-        "a"
-    )
-    assert (state.state, str(state.error).startswith("each= returned")) == ("failed", True)
-
-
-@pytest.mark.parametrize(("length", "outcome"), [(255, "done"), (256, "failed")])
-def test_item_has_at_most_255_characters(tenure_local: tenure.Coordinator, length: int, outcome: str) -> None:
-    job = tenure.job(tenure_local, "job", each=pages(["a" * length]), once_per="run")(lambda run, item: None)
-    state = job.run("a")
-    assert (state.state, "more than 255 characters" in str(state.error)) == (outcome, outcome == "failed")
-
-
 class Charge(dict[str, str]):
     """A dict whose keys are also attributes, like the response objects of many SDKs."""
 
@@ -159,10 +104,8 @@ def test_result_that_cannot_be_stored_is_returned_as_it_is(
     tenure_local: tenure.Coordinator, result: object, caplog: pytest.LogCaptureFixture
 ) -> None:
     seen: list[object] = []
-    job = tenure.job(tenure_local, "job", each=pages([1, 2]), once_per="run")(
-        lambda run, item: seen.append(run.step("charge", lambda key: result))
-    )
-    assert (job.run("a").state, states(tenure_local)) == ("done", {})
+    job = tenure.job(tenure_local, "job")(lambda run: seen.append(run.step("charge", lambda key: result)))
+    assert [job.run(id).state for id in "ab"] == ["done", "done"]
     assert [each is result for each in seen] == [True, True]
     assert caplog.text.count("job.result_not_stored") == 1
 

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable
-from typing import Any
 
 import pytest
 
@@ -14,13 +12,11 @@ from tenure.cluster.client import rows
 from tenure.core.limits import FULL_THRESHOLD, RECORD_VALUE_MAX_BYTES
 from tenure.jobs import Job, Run, sweep
 from tenure.jobs.storage import JobStorage, capacity
-from tenure.jobs.worker import dispatcher
 from tenure.runtime.steps import without_loop
 from tenure.testing import FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import (
     DAY,
     open_keys,
-    pages,
     states,
     stored,
     stored_keys,
@@ -60,11 +56,11 @@ def finish(fake: FakeCoordinator, job: Job, ids: str) -> None:
 
 
 def details(coordinator: tenure.Coordinator) -> list[str]:
-    """Return the ids of the runs that have not shrunk to stubs."""
+    """Return the ids of the runs that still have their details."""
     return [key.split("/")[-1] for key, record in coordinator.records.list("job/run/") if b"{" in record.value]
 
 
-def test_id_of_a_stub_does_not_run_again(tenure_fake: FakeCoordinator, job: Job, ran: list[str]) -> None:
+def test_id_of_a_shrunk_run_does_not_run_again(tenure_fake: FakeCoordinator, job: Job, ran: list[str]) -> None:
     job.submit("x")
     tenure_fake.jobs.cancel("job", "x")
     finish(tenure_fake, job, "abc")
@@ -77,7 +73,7 @@ def test_id_of_a_stub_does_not_run_again(tenure_fake: FakeCoordinator, job: Job,
     assert (ran, details(tenure_fake), open_keys(tenure_fake)) == (["a", "b", "c"], ["c"], [])
 
 
-def test_id_of_a_stub_expires_after_the_retention(tenure_fake: FakeCoordinator, job: Job, ran: list[str]) -> None:
+def test_id_of_a_shrunk_run_expires_after_the_retention(tenure_fake: FakeCoordinator, job: Job, ran: list[str]) -> None:
     finish(tenure_fake, job, "abc")
     sweep_now(job)
     tenure_fake.clock.advance(DAY - 25)
@@ -186,14 +182,12 @@ def test_outage_takes_no_new_space_and_leaves_room_for_other_jobs(tenure_local: 
 @pytest.mark.shows("L16")
 @pytest.mark.full
 @pytest.mark.usefixtures("tiny_group")
-@pytest.mark.parametrize("loop", [False, True], ids=["backlog", "loop"])
 def test_step_results_of_failing_runs_do_not_use_up_the_space_that_they_need_to_finish(
-    tenure_fake: FakeCoordinator, loop: bool
+    tenure_fake: FakeCoordinator,
 ) -> None:
     outage = Outage("x" * 4000)
-    each: dict[str, Any] = {"each": pages(range(150), 100), "once_per": "run"} if loop else {}
-    job = tenure.job(tenure_fake, "job", backoff=(1000, 1000), **each)(outage)
-    job.submit("all") if loop else job.submit_many([(number, number) for number in range(150)])
+    job = tenure.job(tenure_fake, "job", backoff=(1000, 1000))(outage)
+    job.submit_many([(number, number) for number in range(150)])
     with JobDriver(job, raise_errors=False) as driver:
         driver.advance(400)
         assert 30 < len(outage.tried) < 100
@@ -201,28 +195,6 @@ def test_step_results_of_failing_runs_do_not_use_up_the_space_that_they_need_to_
         outage.is_over = True
         driver.advance(1500)
     assert (sorted(outage.sent), open_keys(tenure_fake)) == (list(range(150)), [])
-
-
-@pytest.mark.usefixtures("tiny_group")
-def test_retries_do_not_wait_for_a_loop_that_waits_for_their_space(
-    tenure_local: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(capacity, "CHECK_S", 0.0)
-    monkeypatch.setattr(dispatcher, "POLL_S", 0.2)
-    outage = Outage("x" * 4000)
-    options: dict[str, Any] = {"each": pages(range(5), 5), "once_per": "item", "backoff": (3600, 3600)}
-    job = tenure.job(tenure_local, "job", **options)(outage)
-    job.run("first")
-    job.submit("second")
-    fill_to(tenure_local, FULL_THRESHOLD)
-    with pytest.raises(tenure.Unavailable):
-        job.submit("third")
-    outage.is_over = True
-    for number in range(5):
-        without_loop(make_due(tenure_local, f"first:{number}"))
-    with job:
-        eventually(lambda: not open_keys(tenure_local), 20)
-    assert sorted(outage.sent) == list(range(5))
 
 
 def fill_to(coordinator: tenure.Coordinator, fraction: float) -> None:
@@ -240,12 +212,10 @@ async def make_due(coordinator: tenure.Coordinator, id: str) -> None:
 @pytest.mark.full
 @pytest.mark.shows("L16")
 @pytest.mark.usefixtures("tiny_group")
-@pytest.mark.parametrize("loop", [False, True], ids=["run", "loop"])
-def test_failing_schedule_leaves_room_for_other_jobs(tenure_fake: FakeCoordinator, loop: bool) -> None:
+def test_failing_schedule_leaves_room_for_other_jobs(tenure_fake: FakeCoordinator) -> None:
     fill_to(tenure_fake, FULL_THRESHOLD - 0.15)
     outage = Outage("x" * 4000)
-    each: dict[str, Any] = {"each": pages([0]), "once_per": "run"} if loop else {}
-    job = tenure.job(tenure_fake, "job", every=10, backoff=(600, 600), **each)(lambda run, *_: outage(run, 0))
+    job = tenure.job(tenure_fake, "job", every=10, backoff=(600, 600))(lambda run: outage(run, 0))
     with JobDriver(job, raise_errors=False) as driver:
         driver.advance(290)
         assert tenure.job(tenure_fake, "other")(lambda run: None).run("a").state == "done"
@@ -258,76 +228,12 @@ def test_failing_schedule_leaves_room_for_other_jobs(tenure_fake: FakeCoordinato
 
 
 @pytest.mark.full
-@pytest.mark.usefixtures("tiny_group")
-def test_finished_scheduled_loops_make_room_for_the_next(tenure_fake: FakeCoordinator) -> None:
-    fill_to(tenure_fake, FULL_THRESHOLD - 0.05)
-    done = set[str]()
-    items = pages([f"{number:060}" for number in range(30)], 30)
-    job = tenure.job(tenure_fake, "job", every=100, retention=2400, each=items, once_per="run")
-    with JobDriver(job(lambda run, item: done.add(run.id))) as driver:
-        driver.advance(2000)
-    assert len(done) >= 15
-
-
-@pytest.mark.usefixtures("tiny_group")
-def test_scheduled_loops_do_not_pile_up_behind_one_that_waits_for_space(tenure_fake: FakeCoordinator) -> None:
-    fill_to(tenure_fake, FULL_THRESHOLD)
-    job = tenure.job(tenure_fake, "job", every=10, each=pages([0]), once_per="run")(lambda run, item: None)
-    with JobDriver(job) as driver:
-        driver.advance(50)
-        assert len(open_keys(tenure_fake)) == 1
-        assert [each.kind for each in tenure_fake.problems()] == ["storage_nearly_full"]
-        for number in range(20):
-            tenure_fake.records.delete(f"filler/{number}")
-        driver.advance(50)
-        assert tenure_fake.problems() == []
-    assert open_keys(tenure_fake) == []
-
-
-def nightly(fake: FakeCoordinator, paid: list[str], invoices: Callable[[], int], **options: Any) -> Job:
-    def unpaid(run: Run, after: str | None) -> list[str]:
-        return [f"{number:060}" for number in range(len(paid), invoices())]
-
-    options = {"every": 100, "retention": 1000, "late_after": 100, **options}
-    return tenure.job(fake, "job", each=unpaid, once_per="item", **options)(lambda run, item: paid.append(item))
-
-
-@pytest.mark.full
 @pytest.mark.shows("M21")
 @pytest.mark.usefixtures("tiny_group")
-def test_loops_that_fill_their_share_warn_early_and_resume_by_themselves(tenure_fake: FakeCoordinator) -> None:
-    Timeline(tenure_fake, 100)
-    fill_to(tenure_fake, FULL_THRESHOLD - 0.05)
-    paid: list[str] = []
-    invoices = 0
-    warnings = 0
-    with JobDriver(nightly(tenure_fake, paid, lambda: invoices)) as driver:
-        while len(paid) == invoices:
-            warnings += "job:storage_nearly_full" in problem_ids(tenure_fake)
-            invoices += 20
-            driver.advance(100)
-            assert invoices <= 240
-        for _ in range(14):
-            invoices += 1
-            driver.advance(100)
-        assert (warnings > 0, len(set(paid)), len(paid)) == (True, invoices, invoices)
-        assert [each for each in tenure_fake.problems() if each.area == "job"] == []
-
-
-@pytest.mark.full
-@pytest.mark.shows("M21")
-@pytest.mark.usefixtures("tiny_group")
-def test_loop_that_cannot_fit_is_freed_as_the_docs_describe(tenure_fake: FakeCoordinator) -> None:
-    Timeline(tenure_fake, 100)
-    fill_to(tenure_fake, FULL_THRESHOLD - 0.05)
-    paid: list[str] = []
-    with JobDriver(nightly(tenure_fake, paid, lambda: 1000)) as driver:
-        driver.advance(300)
-        assert {"job:overdue", "job:storage_nearly_full"} <= set(problem_ids(tenure_fake))
-    invoices = len(paid) + 20
-    with JobDriver(nightly(tenure_fake, paid, lambda: 1000, every=None, retention=10)) as driver:
-        tenure_fake.jobs.cancel("job", *states(tenure_fake))
-        driver.advance(20)
-    with JobDriver(nightly(tenure_fake, paid, lambda: invoices)) as driver:
-        driver.advance(100)
-    assert (len(paid), states(tenure_fake)) == (invoices, {})
+def test_parent_whose_list_does_not_fit_at_once_finishes(tenure_fake: FakeCoordinator, job: Job, ran: list[str]) -> None:
+    fill_to(tenure_fake, FULL_THRESHOLD - 0.15)
+    parent = tenure.job(tenure_fake, "parent", max_attempts=3)(lambda run: job.submit_many((id,) for id in range(100)))
+    with JobDriver([parent, job], raise_errors=False) as driver:
+        assert driver.run("a").state == "waiting"
+        driver.advance(60)
+    assert (sorted(map(int, ran)), open_keys(tenure_fake)) == (list(range(100)), [])

@@ -1,4 +1,4 @@
-"""Tests for finding runs and items: what a listing costs, what it must not miss, and what it says about a loop."""
+"""Tests for finding runs: what a listing costs, and what it must not miss."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 import tenure
 from tenure.core.index import TAKE_MAX, Indexed
 from tenure.core.problems import NO_WORKER_S
-from tenure.jobs import ItemCounts, NonRetryableError, Run, sweep
+from tenure.jobs import Run, sweep
 from tenure.jobs.admin import status
 from tenure.jobs.admin.status import read_failures
 from tenure.jobs.model import states as machine
@@ -19,8 +19,7 @@ from tenure.jobs.storage import JobStorage
 from tenure.jobs.storage.access import BackendAccess
 from tenure.runtime.steps import without_loop
 from tenure.testing import FakeCoordinator
-from tests.jobs.support_jobs import pages, stored, sweep_now
-from tests.support import eventually
+from tests.jobs.support_jobs import stored, sweep_now
 
 pytestmark = pytest.mark.quick
 
@@ -89,85 +88,20 @@ def test_listing_finds_a_run_that_changes_its_queue(
     assert run.state == target
 
 
-def bill(run: Run, item: int) -> None:
-    if item == 1:
-        raise NonRetryableError("declined")
-    if item == 2:
-        raise OSError("busy")
-    if item == 3:
-        run.step("charge", lambda key: 1 / 0)
-
-
-@pytest.mark.shows("L13")
-def test_loop_counts_the_outcomes_of_its_items(tenure_fake: FakeCoordinator) -> None:
-    items, jobs = [1, 2, 3, 4, 5], tenure_fake.jobs
-    job = tenure.job(tenure_fake, "job", each=pages(items), once_per="item", backoff=(3600, 3600))(bill)
-    job.run("monday")
-    jobs.retry("job", "monday:3")
-    assert job.run("monday").item_counts == ItemCounts(done=2, retrying=1, failed=1, in_doubt=1)
-    jobs.cancel("job", "monday:1")
-    jobs.resolve("job", "monday:3", done=True)
-    items.append(6)
-    assert job.run("tuesday").item_counts == ItemCounts(done=1, skipped=5)
-    assert jobs.run("job", "monday").item_counts == ItemCounts(done=3, retrying=1, cancelled=1)
-
-
-def test_operator_retries_an_item_while_its_job_waits_for_retry_after(tenure_local: tenure.Coordinator) -> None:
-    @tenure.job(tenure_local, "job", each=pages([1]), once_per="run")
-    def job(run: Run, item: int) -> None:
-        if run.attempt == 1:
-            raise tenure.NotDone(retry_after=3600)
-
-    job.run("a")
-    with job:
-        eventually(lambda: tenure_local.jobs.state("job").workers, 30)
-        tenure_local.jobs.retry("job", "a:1")
-        eventually(lambda: tenure_local.jobs.run("job", "a:1").state == "done", 30)
-
-
-def test_items_that_were_not_read_do_not_count_as_done(
-    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(status, "ITEMS_READ", 2)
-    submit(tenure_fake, "other", TAKE_MAX)
-    job = tenure.job(tenure_fake, "job", each=pages(range(6)), once_per="run", max_attempts=1)
-    assert job(lambda run, item: 1 / (item == 0)).run("a").item_counts == ItemCounts(done=1, failed=2, unknown=3)
-
-
-@pytest.mark.shows("L13")
-@pytest.mark.parametrize("once_per", ["run", "item"])
-def test_item_is_found_by_its_value(coordinator: tenure.Coordinator, once_per: Any) -> None:
-    job = tenure.job(coordinator, "job", each=pages([1, 4]), once_per=once_per)(bill)
-    loops = ["monday", "a loop with a hashed id"]
-    for loop in loops:
-        job.run(loop)
-
-    def found(item: int, run: str | None = None) -> object:
-        state = coordinator.jobs.item("job", item, run)
-        return state and (state.id, state.state)
-
-    assert found(1) == (f"{loops[once_per == 'run']}:1", "failed")
-    assert found(4, "monday") == ("monday:4", "done")
-    assert found(4, loops[1]) == ((f"{loops[1]}:4", "done") if once_per == "run" else None)
-    newest = coordinator.jobs.item("job", 4)
-    assert newest is not None
-    assert coordinator.jobs.run("job", newest.id).state == "done"
-    assert (found(2), found(1, "never")) == (None, None)
-
-
 def test_failure_that_is_only_kept_as_an_example_is_shown(
     tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sweep, "DETAILS_KEPT", 0)
-    job = tenure.job(tenure_fake, "job", each=pages([1]), once_per="run")(bill)
-    job.run("a")
-    tenure_fake.jobs.retry("job", "a:1")
-    tenure.job(tenure_fake, "job", each=pages([1]), once_per="run")(print).run("a")
-    sweep_now(job)
-    assert stored(tenure_fake, "a:1").stub
-    for state in (tenure_fake.jobs.run("job", "a:1"), tenure_fake.jobs.item("job", 1)):
-        assert state is not None
-        assert (state.id, state.state, "in bill" in str(state.traceback)) == ("a:1", "done", True)
+
+    @tenure.job(tenure_fake, "job", backoff=(0, 0))
+    def bill(run: Run) -> None:
+        assert run.attempt > 1
+
+    assert [bill.run("a").state for _ in range(2)] == ["waiting", "done"]
+    sweep_now(bill)
+    assert stored(tenure_fake).stub
+    state = tenure_fake.jobs.run("job", "a")
+    assert (state.id, state.state, "in bill" in str(state.traceback)) == ("a", "done", True)
 
 
 def test_limited_list_of_failures_reads_only_recent_runs(tenure_fake: FakeCoordinator) -> None:

@@ -7,7 +7,6 @@ import itertools
 import re
 import threading
 from collections.abc import Callable, Iterator
-from dataclasses import replace
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
@@ -18,10 +17,11 @@ import tenure
 from tenure.jobs.attempt import step_table
 from tenure.jobs.decorators import definition_of
 from tenure.jobs.storage import JobStorage
+from tenure.jobs.sweep import sweep
 from tenure.jobs.transactions import databases
 from tenure.runtime.steps import without_loop
 from tenure.testing import Crash, FakeCoordinator, JobDriver, every_crash
-from tests.jobs.support_jobs import QUICK, Killed, at_each_step, crash, kill, pages, stored, sweep_unconditionally
+from tests.jobs.support_jobs import QUICK, Killed, at_each_step, crash, kill, stored
 from tests.jobs.support_transactions import POSTGRESQL, SQLITE, Shop, awaited
 from tests.support.losses import declare_restore
 from tests.support.postgres import running_postgres
@@ -76,7 +76,7 @@ def store(shop: Shop) -> Iterator[tenure.Coordinator]:
 
 def crediting(shop: Shop, coordinator: tenure.Coordinator, results: list[Any] | None = None, **options: Any) -> Any:
     async def function(run: Any, db: Any) -> None:
-        result = await shop.step(run, lambda: shop.credit(db, str(run.item or run.id)), connection=db)
+        result = await shop.step(run, lambda: shop.credit(db, run.id), connection=db)
         (results if results is not None else []).append(result)
 
     return shop.job(coordinator, function, **QUICK | options)
@@ -234,23 +234,6 @@ def test_result_comes_back_from_the_row_and_is_never_fetched_again(shop: Shop, f
     assert (calls, seen) == (["plain", "object"], ["Decimal('1.10')"])
 
 
-@kinds("sqlite")
-def test_loop_finishes_an_item_that_its_first_step_has_removed_from_the_query(shop: Shop) -> None:
-    async def function(run: Any, db: Any) -> None:
-        await shop.step(run, lambda: shop.credit(db, str(run.item)), connection=db)
-        await shop.step(run, lambda: shop.credit(db, f"{run.item} mailed"), "mail", connection=db)
-
-    def unpaid(run: Any, after: Any) -> list[int]:
-        return pages([item for item in (1, 2) if str(item) not in shop.credits])(run, after)
-
-    with tenure.local() as coordinator:
-        for each in every_crash():
-            shop.query("DELETE FROM credits")
-            with JobDriver(shop.job(coordinator, function, each=unpaid, once_per="run", **QUICK), each) as driver:
-                assert driver.run("a").state == "done"
-            assert shop.credits == ["1", "1 mailed", "2", "2 mailed"], each
-
-
 def test_serialization_failure_is_retried_with_fresh_objects(shop: Shop, fake: FakeCoordinator) -> None:
     shop.query("INSERT INTO credits VALUES ('')")
 
@@ -364,45 +347,12 @@ def test_step_writes_once_after_a_loss_of_writes(
 
 
 @kinds("sqlite")
-def test_later_loop_does_not_repeat_the_commit_of_a_cancelled_item(
-    shop: Shop, fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    # A store that may lose writes would trust the row for that reason.
-    monkeypatch.setattr(fake._backend, "promises", replace(fake.promises, records="durable"))
-    job = crediting(shop, fake, each=pages([1]), once_per="item")
-    at_each_step(monkeypatch, job, "after", kill)
-    crash(job)
-    fake.jobs.cancel("job", "a")
-    crediting(shop, fake, each=pages([1]), once_per="item").run("b")
-    assert (shop.credits, stored(fake, "b:1").state) == (["1"], "done")
-
-
-@kinds("sqlite")
-def test_late_retry_does_not_repeat_the_commit_of_a_cancelled_item(
-    shop: Shop, fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def loop(*items: int) -> Any:
-        return crediting(shop, fake, each=pages(items), once_per="item", retention=60)
-
-    job = loop(1)
-    at_each_step(monkeypatch, job, "after", kill)
-    crash(job)
-    fake.jobs.cancel("job", "a:1")
-    for item in (2, 3, 4):
-        fake.clock.advance(61)
-        loop(1, item).run(item)
-    fake.jobs.retry("job", "a:1")
-    loop(1).run("b")
-    assert (shop.credits, stored(fake, "a:1").state) == (["1", "2", "3", "4"], "done")
-
-
-@kinds("sqlite")
 def test_id_runs_again_after_its_retention(shop: Shop, fake: FakeCoordinator) -> None:
     job = crediting(shop, fake, retention=60)
     declare_restore(fake.jobs)
     assert job.run("a").state == "done"
     fake.clock.advance(61)
-    without_loop(sweep_unconditionally(definition_of(job), JobStorage(fake)))
+    without_loop(sweep(definition_of(job), JobStorage(fake)))
     assert job.run("a").state == "done"
     assert shop.credits == ["a", "a"]
 

@@ -17,7 +17,7 @@ from tenure.jobs import Run
 from tenure.jobs.storage.encoding import decode_run
 from tenure.testing import FakeCoordinator
 from tests.cli.support_cli import environ
-from tests.jobs.support_jobs import QUICK, Service, pages, states, stepping
+from tests.jobs.support_jobs import QUICK, Service, states, stepping
 from tests.jobs.support_schedules import advance_until
 from tests.stores.support_servers import Postgres, Redis
 from tests.support import eventually
@@ -34,10 +34,9 @@ class Workers:
         self.running.append(subprocess.Popen([*self._command, str(lease_time)], env=environ()))
 
     def holder(self, coordinator: tenure.Coordinator, tenants: range) -> subprocess.Popen[bytes]:
-        """Add tenants, wait for the run to make some progress, and return the process that is executing it."""
-        before = len(self.lines("mails"))
+        """Add tenants, wait until some of them are served, and return the process that is executing their parent."""
         self.add(*tenants)
-        eventually(lambda: len(self.lines("mails")) > before + 2, 30)
+        eventually(lambda: sum(int(line[2:6]) in tenants for line in self.lines("mails")) > 2, 30)
         pid = _owner_pid(coordinator, self.directory.name)
         return next(process for process in self.running if process.pid == pid)
 
@@ -76,7 +75,7 @@ def workers(place: str, tmp_path: Path) -> Iterator[Workers]:
 
 @pytest.mark.parametrize("place", [None, Postgres, Redis], indirect=True)
 @pytest.mark.shows("K17")
-def test_kills_freeze_and_changing_items_neither_repeat_nor_lose_work(
+def test_kills_freeze_and_changing_tenants_neither_repeat_nor_lose_work(
     operator: tenure.Coordinator, workers: Workers
 ) -> None:
     jobs, name = operator.jobs, workers.directory.name
@@ -85,7 +84,7 @@ def test_kills_freeze_and_changing_items_neither_repeat_nor_lose_work(
     for _ in range(4):
         # A lease that expires by accident is just one more freeze.
         workers.start(lease_time=1)
-    tenure.job(operator, name, each=print, once_per="run")(print).submit("a")
+    tenure.job(operator, f"{name}-all")(print).submit("a")
     for turn, number in enumerate((signal.SIGKILL, signal.SIGKILL, signal.SIGSTOP, signal.SIGKILL)):
         holder = workers.holder(operator, range(turn * 40 + 2, turn * 40 + 42))
         holder.send_signal(number)
@@ -93,6 +92,7 @@ def test_kills_freeze_and_changing_items_neither_repeat_nor_lose_work(
             eventually(lambda holder=holder: _owner_pid(operator, name) != holder.pid, 30)  # type: ignore[misc]  # a lambda's default
             holder.send_signal(signal.SIGCONT)
     workers.add("zz")
+    eventually(lambda: not states(operator, f"{name}-all"), 60)
     eventually(lambda: set(states(operator, name).values()) <= {"in_doubt"}, 60)
     doubts = [run.doubt for run in jobs.runs(name) if run.doubt]
     assert [doubt.step for doubt in doubts] in [["mail"] * count for count in range(4)]
@@ -109,8 +109,8 @@ def test_kills_freeze_and_changing_items_neither_repeat_nor_lose_work(
 
 
 def _owner_pid(coordinator: tenure.Coordinator, name: str) -> int:
-    """Return the pid of the process that claimed the run most recently."""
-    record = coordinator.records.get(key := f"job/run/{name}/a")
+    """Return the pid of the process that claimed the parent most recently."""
+    record = coordinator.records.get(key := f"job/run/{name}-all/a")
     assert record is not None
     node_id = decode_run(key, record).execution.node_id
     assert node_id is not None
@@ -118,34 +118,36 @@ def _owner_pid(coordinator: tenure.Coordinator, name: str) -> int:
 
 
 @pytest.mark.shows("K16")
-def test_sigterm_stops_worker_after_current_item(operator: tenure.Coordinator, workers: Workers) -> None:
+def test_sigterm_stops_worker_after_current_run(operator: tenure.Coordinator, workers: Workers) -> None:
     name = workers.directory.name
     workers.start(lease_time=30)
-    tenure.job(operator, name, each=print, once_per="run")(print).submit("a")
-    holder = workers.holder(operator, range(2000))
+    tenure.job(operator, name)(print).submit_many((tenant, tenant) for tenant in range(300))
+    eventually(lambda: len(workers.lines("mails")) > 2, 30)
+    (holder,) = workers.running
     holder.terminate()
     assert holder.wait(20) == 0
-    (run,) = operator.jobs.runs(name)
-    assert (run.state, run.attempts) == ("ready", 0)
-    assert [workers.lines(kind)[-1].split()[0] for kind in ("charges", "mails")] == [run.after] * 2
+    left = [(run.state, run.attempts) for run in operator.jobs.runs(name)]
+    assert set(left) == {("ready", 0)}
+    assert len(workers.lines("charges")) == len(workers.lines("mails")) == 300 - len(left)
 
 
 @pytest.mark.shows("K17")
 def test_partitioned_worker_starts_no_call_and_reports_result_later(tenure_fake: FakeCoordinator) -> None:
     service, inside = Service(), threading.Event()
 
-    def charge(run: Run, item: int, key: str) -> str:
-        if item == 1:
+    def charge(run: Run, tenant: int, key: str) -> str:
+        if tenant == 1:
             inside.set()
             assert run.lease.lost.wait(60)
-        return service.charge(item, key)
+        return service.charge(tenant, key)
 
-    job = tenure.job(tenure_fake, "job", each=pages([1, 2]), once_per="run", **QUICK)(
-        lambda run, item: run.step("charge", lambda key: charge(run, item, key))
+    job = tenure.job(tenure_fake, "job", concurrency=1, **QUICK)(
+        lambda run, tenant: run.step("charge", lambda key: charge(run, tenant, key))
     )
     with job:
-        job.submit("a")
+        job.submit("a", 1)
         assert inside.wait(20)
+        job.submit("b", 2)
         with tenure_fake.outage():
             advance_until(tenure_fake, lambda: service.effects, 1.0)
             # The worker's requests time out several times.

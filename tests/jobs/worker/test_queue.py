@@ -128,7 +128,7 @@ def test_run_costs_at_most_seven_requests_and_no_more_with_many_workers(
         """Return the median, because a few runs also pay for the job's history or a check of the capacity."""
         costs = []
         with workers(targets(), count, lambda each: [one_step(each, name, str)]) as client:
-            until_waiting(waiting, f"{name}/run", count)
+            until_waiting(waiting, f"job/{name}", count)
             job = one_step(client, name, str)
             for number in range(21):
                 sent, rows, notifications = len(counts.sent), counts.rows, counts.notifications
@@ -176,7 +176,7 @@ def test_cost_of_a_run_does_not_grow_with_the_backlog(
             return jobs[-1:]
 
         with workers(targets(), 2, define) as client:
-            until_waiting(waiting, f"{name}/run", 2)
+            until_waiting(waiting, f"job/{name}", 2)
             client.jobs.pause(name)
             eventually(lambda: all(definition_of(job).io.control(name).paused for job in jobs), 60, "all have paused")
             add_idle_runs(client, name, range(backlog // 10))
@@ -237,31 +237,32 @@ def test_long_runs_cost_each_worker_two_requests_per_second(target: str, name: s
 @pytest.mark.usefixtures("no_polls")
 @pytest.mark.shows("K19")
 def test_submit_pause_resume_cancel_and_run_now_need_no_poll(target: str, name: str) -> None:
-    items: list[int] = []
-    requested: queue.SimpleQueue[object] = queue.SimpleQueue()
+    events: queue.SimpleQueue[object] = queue.SimpleQueue()
+    storages: dict[tenure.Coordinator, JobStorage] = {}
 
     def jobs(coordinator: tenure.Coordinator) -> list[Any]:
-        def charge(run: Run, item: int) -> None:
-            run.step("charge", lambda key: items.append(item), key_ttl=3600)
+        storages[coordinator] = JobStorage(coordinator)
 
-        endless = tenure.job(coordinator, name, each=lambda run, after: [(after or 0) + 1], once_per="run")(charge)
-        return [endless, tenure.scheduled(coordinator, f"{name}-yearly", cron="@yearly")(requested.put)]
+        @tenure.job(coordinator, name)
+        def job(run: Run) -> None:
+            events.put(run.id)
+            if run.id == "endless" and run.lease.lost.wait(60):
+                events.put("stopped")
+
+        return [job, tenure.scheduled(coordinator, f"{name}-yearly", cron="@yearly")(events.put)]
 
     with workers(target, 2, jobs) as client:
-        jobs(client)[0].submit("a")
-        eventually(lambda: items, 20, "the loop has begun")
+        client.jobs.submit(name, "a")
+        assert events.get(timeout=20) == "a"
         client.jobs.pause(name)
-        eventually(lambda: client.jobs.run(name, "a").state == "ready", 20, "the loop has stopped")
-        paused_at = len(items)
+        eventually(lambda: sum(each.control(name).paused for each in storages.values()) == 2, 20)
+        client.jobs.submit(name, "endless")
         client.jobs.resume(name)
-        eventually(lambda: len(items) > paused_at, 20, "the loop has continued")
-        client.jobs.cancel(name, "a")
-        cancelled_at = len(items)
+        assert events.get(timeout=20) == "endless"
+        client.jobs.cancel(name, "endless")
+        assert events.get(timeout=20) == "stopped"
         client.jobs.run_now(f"{name}-yearly")
-        requested.get(timeout=20)
-    # One call may have had its intent written before the cancellation.
-    assert items == list(range(1, len(items) + 1))
-    assert len(items) <= cancelled_at + 1
+        events.get(timeout=20)
 
 
 @pytest.mark.usefixtures("no_polls")
@@ -309,7 +310,7 @@ def test_run_needs_no_poll_if_the_woken_worker_is_frozen(
     target: str, name: str, submitter: str, waiting: dict[object, set[str]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     name, called, ignored = name + submitter, queue.SimpleQueue[str](), threading.Event()
-    waiting_list, awake, real_take, real_woken = f"{name}/run", set[object](), Taker._take, Taker.woken
+    waiting_list, awake, real_take, real_woken = f"job/{name}", set[object](), Taker._take, Taker.woken
 
     async def take(taker: Taker) -> float:
         # A worker that has just started asks several times. It could find the run, or change its place on the list.
@@ -343,7 +344,7 @@ def test_idle_worker_polls_for_all_of_its_jobs_in_one_request(
 
     monkeypatch.setattr(dispatcher, "POLL_S", 0.05)
     monkeypatch.setattr(BackendAccess, "take", take)
-    lists = {f"{name}{number}/run" for number in range(20)}
+    lists = {f"job/{name}{number}" for number in range(20)}
     with workers(target, 1, lambda each: [one_step(each, f"{name}{number}", print) for number in range(20)]):
         eventually(lambda: polls[-5:] == [lists] * 5, 20, "five consecutive requests have asked for all jobs")
 

@@ -24,7 +24,7 @@ from tenure.runtime.errors import CoordinationError, UsageError
 from tests.simulation.jobs.clients import answer_truthfully, resolve_truthfully
 from tests.simulation.jobs.processes import START
 from tests.simulation.jobs.service import Effect
-from tests.simulation.jobs.workload import LATE_AFTER_S, LEASE_S, MAY_NEED_OPERATOR
+from tests.simulation.jobs.workload import LATE_AFTER_S, LEASE_S, MAY_NEED_OPERATOR, root_of
 
 if TYPE_CHECKING:
     from tests.simulation.jobs.world import World
@@ -137,7 +137,7 @@ class Observer:
         for name, id in list(left):
             with contextlib.suppress(UsageError):
                 state = (await self._jobs.run(name, id)).state
-                if state in ("done", "cancelled") or (state == "failed" and not self._application.specs[name].steps):
+                if state in ("done", "cancelled") or (state == "failed" and self._application.specs[name].is_schedule):
                     self.ended[name, id] = state
         for name in sorted({name for name, id in left if (name, id) not in self.ended}):
             with contextlib.suppress(UsageError):
@@ -197,9 +197,9 @@ class Observer:
                     await jobs.retry(name, run.id)
 
     async def _supply_result(self, run: RunState) -> None:
-        step, (id, _, item) = str(run.error).split("'")[1], run.id.partition(":")
+        step = str(run.error).split("'")[1]
         if step in MAY_NEED_OPERATOR:
-            calls = self._world.service.calls[Effect(run.job, id, int(item) if item else None, step)]
+            calls = self._world.service.calls[Effect(run.job, run.id, step)]
             await self._jobs.resolve(run.job, run.id, done=True, result=calls[-1].key, step=step)
 
     async def _leftovers(self) -> list[str]:
@@ -209,29 +209,19 @@ class Observer:
                 await self._jobs.resume(name)
                 return [f"{name} is paused"]
         # This does not use the index, so that it also finds a run that is missing from it.
-        pages = [await storage._records(prefix) for prefix in ("job/run/", "job/item/")]
-        runs = [decode_run(key, record) for page in pages for key, record in page]
+        runs = [decode_run(key, record) for key, record in await storage._records("job/run/")]
         left = [f"{run.job} {run.id} is {run.state}" for run in runs if not run.finished or run.owner]
-        for name, spec in self._application.specs.items():
-            for item in self._application.unpaid(name) if spec.by_invoice and spec.every else ():
-                if not self._was_cancelled(name, "", item):
-                    left.append(f"invoice {item} of {name} is not paid")
         return left + [f"{name} has not shut down" for name in self._world.stopping]
-
-    def _was_cancelled(self, name: str, id: str, item: int | None) -> bool:
-        """Return whether an operator has tried to cancel this item. An invoice can belong to any run."""
-        cancelled = (each.rpartition(":") for job, each in self._world.cancelled if job == name)
-        return any(last == str(item) and id in ("", loop) for loop, _, last in cancelled)
 
     # Safety.
 
     def _repeated(self) -> Iterator[str]:
         world = self._world
         for (name, id), count in self._application.starts.items():
-            if count > 1 and not self._application.specs[name].steps:
+            if count > 1 and self._application.specs[name].is_schedule:
                 yield f"the schedule {name} has started {count} times for {id}"
         for effect, calls in world.service.calls.items():
-            if (count := world.service.count(effect)) < 2 or (effect.job, effect.id) in world.forgotten:
+            if (count := world.service.count(effect)) < 2 or root_of(effect.job, effect.id) in world.forgotten:
                 continue
             # A late call can only be reported by the worker that made it, so it is exempt if that worker died.
             unreported = any(call.overtaken and call.took_effect and not call.reported for call in calls)
@@ -244,6 +234,6 @@ class Observer:
             if state == "cancelled" and (name, id) not in world.cancelled:
                 yield f"{name} {id} is cancelled, but nobody has asked for that"
             for effect in self._application.effects(name, id) if state == "done" else ():
-                excused = self._was_cancelled(name, effect.id, effect.item) or (name, id) in world.forgotten
+                excused = (effect.job, effect.id) in world.cancelled or (name, id) in world.forgotten
                 if not world.service.count(effect) and not excused:
                     yield f"{effect} has not happened, although its run is done"

@@ -13,6 +13,7 @@ from tenure.jobs.decorators import AsyncJob
 from tenure.runtime.errors import CoordinationError
 from tests.simulation.jobs.backends import SimulatedStore
 from tests.simulation.jobs.processes import START
+from tests.simulation.jobs.workload import CHILD
 
 if TYPE_CHECKING:
     from tests.simulation.jobs.world import World
@@ -25,10 +26,10 @@ DELAYS_S = (0.5, 3.0, 3.0, 10.0, 10.0, 30.0, 30.0, 125.0)
 async def submit_runs(world: World, coordinator: tenure.aio.Coordinator) -> None:
     process: Any = asyncio.get_running_loop()
     jobs = world.application.define(coordinator, world.version)
-    names = [name for name, spec in world.application.specs.items() if not spec.every]
+    names = [name for name, spec in world.application.specs.items() if not spec.every and not name.endswith(CHILD)]
     while names and not world.calm:
         name = process.random.choice(names)
-        for _ in range(1 if world.application.specs[name].items else process.random.choice((1, 1, 3))):
+        for _ in range(1 if world.application.specs[name].children else process.random.choice((1, 1, 3))):
             process.spawn(_submit(world, jobs[name], f"run-{next(world.numbers)}"))
         await asyncio.sleep(process.random.uniform(0.0, 6.0))
 
@@ -98,16 +99,12 @@ async def _command(world: World, coordinator: tenure.aio.Coordinator) -> None:
 
 
 async def _catch_up(world: World, coordinator: tenure.aio.Coordinator) -> None:
-    """Sometimes rerun a finished loop, or make up a time that was skipped earlier. Neither may repeat anything."""
+    """Sometimes make up a time that was skipped earlier, which must not repeat anything."""
     process: Any = asyncio.get_running_loop()
     jobs, draw = coordinator.jobs, process.random
     name = draw.choice(list(world.application.specs))
     spec = world.application.specs[name]
-    if spec.items and draw.random() < 0.5:
-        if loops := [run.id for run in (await jobs.find(name, state="done")).runs if run.items]:
-            await jobs.rerun(name, id := draw.choice(loops))
-            world.timeline.note(f"{process.name}: rerun {name} {id}")
-    elif spec.every and draw.random() < 0.5:
+    if spec.every and draw.random() < 0.5:
         # The times are remembered, so that some are requested again after they were made up.
         known = world.skipped.setdefault(name, set())
         known.update(time for each in (await jobs.state(name)).skipped for time in (each.first, each.last))

@@ -1,4 +1,4 @@
-"""Checks that a job's delay, concurrency, rate and timeout limits hold whenever its function or a step starts."""
+"""Checks that a job's delay, concurrency and timeout limits hold whenever its function or a step starts."""
 
 from __future__ import annotations
 
@@ -10,12 +10,11 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from tenure.jobs.attempt.handles import AsyncRun
+from tenure.jobs.definition import JobSettings
 from tests.simulation.jobs.processes import Timeline
 
-# Tolerance for clock drift, and for the small amount by which a loop may catch up with its rate.
+# Tolerance for clock drift.
 MARGIN_S = 0.1
-# Items that were already dispatched when the loop saw a rate limit response may still start within this time.
-DISPATCHED_S = 0.5
 
 
 class Limits:
@@ -24,7 +23,7 @@ class Limits:
     Attributes:
         violations: descriptions of calls that started too early, too late or too often.
         due: the earliest allowed start time of each delayed run, by job and run id.
-        undisturbed: the only faults are service errors and deployments, so a loop must always honor ``retry_after``.
+        undisturbed: the only faults are service errors and deployments, so a run must always honor ``retry_after``.
     """
 
     def __init__(self, timeline: Timeline) -> None:
@@ -32,32 +31,26 @@ class Limits:
         self.violations: list[str] = []
         self.due: dict[tuple[str, str], float] = {}
         self.undisturbed = False
-        self._starts: defaultdict[str, list[float]] = defaultdict(list)
         self._running: defaultdict[str, list[AsyncRun]] = defaultdict(list)
         self._began: dict[AsyncRun, float] = {}
-        self._waits: defaultdict[str, list[tuple[float, float]]] = defaultdict(list)
+        self._retry_at: dict[tuple[str, str], float] = {}
 
     @contextlib.contextmanager
     def function(self, job: str, options: Mapping[str, Any], run: AsyncRun) -> Iterator[None]:
         """Wrap a call of the job's function."""
         process: Any = asyncio.get_running_loop()
-        now, width = self._timeline.now, options.get("item_concurrency", 1)
-        exclusive = run.item is not None and ("every" in options or "resources" in options)
-        name = f"{job if exclusive else _group(job, run)} in {process.name}"
-        starts, running = self._starts[name], self._running[name]
-        if now < self.due.get((job, run.id), 0.0) - MARGIN_S:
-            self.violations.append(f"{name} has begun at {now:.1f}, before it was due at {self.due[job, run.id]:.1f}")
-        if sum(each.lease.confidence != "lost" for each in running) >= width:
-            self.violations.append(f"{name} has more than {width} items in progress")
-        # Items dispatched at the correct rate can still start together if they waited for the same write.
-        for count, at in enumerate(reversed(starts), 2):
-            if now - at < (count - width - 1) / options.get("item_rate", math.inf) - MARGIN_S:
-                self.violations.append(f"{name} exceeds its rate with {count} items in {now - at:.1f} s")
-        if self.undisturbed and "timeout" not in options:
-            for since, until in self._waits[_group(job, run)]:
-                if since + DISPATCHED_S < now < until - MARGIN_S:
-                    self.violations.append(f"{name} continues at {now:.1f}, but was asked to wait until {until:.1f}")
-        starts.append(now)
+        now, name = self._timeline.now, f"{job} in {process.name}"
+        running = self._running[name]
+        width = (
+            1 if "every" in options or "resources" in options else options.get("concurrency", JobSettings.concurrency)
+        )
+        if now < (due := self.due.get((job, run.id), 0.0)) - MARGIN_S:
+            self.violations.append(f"{name} has begun {run.id} at {now:.1f}, before it was due at {due:.1f}")
+        if process.name.startswith("work") and sum(each.lease.confidence != "lost" for each in running) >= width:
+            self.violations.append(f"{name} has more than {width} runs in progress")
+        until = self._retry_at.get((job, run.id), 0.0)
+        if self.undisturbed and not options.keys() & {"timeout", "max_attempts"} and now < until - MARGIN_S:
+            self.violations.append(f"{name} continues {run.id} at {now:.1f}, but was asked to wait until {until:.1f}")
         running.append(run)
         self._began[run] = now
         try:
@@ -71,12 +64,4 @@ class Limits:
             self.violations.append(f"{run.lease.name} makes a call after its timeout, at {self._timeline.now:.1f}")
 
     def asked_to_wait(self, job: str, run: AsyncRun, seconds: float) -> None:
-        self._waits[_group(job, run)].append((self._timeline.now, self._timeline.now + seconds))
-
-
-def _group(job: str, run: AsyncRun) -> str:
-    """Name the calls that share a limit if the job has no leases, so that its loops and retries can overlap."""
-    if run.item is not None and run.attempt > 1:
-        return f"{job} retries"
-    # A loop that the store has lost can overlap with a new one that has the same id.
-    return f"{job} {run.id} {run._invocation.run.instance}"
+        self._retry_at[job, run.id] = self._timeline.now + seconds

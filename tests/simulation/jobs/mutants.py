@@ -4,23 +4,23 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from dataclasses import replace
 from typing import Any
 
 from tenure.jobs.admin import health
 from tenure.jobs.attempt import rescue, supervisor
 from tenure.jobs.attempt.claim import Claim, Worker
 from tenure.jobs.attempt.invocation import Invocation
-from tenure.jobs.attempt.loop import Loop
 from tenure.jobs.attempt.placeholder import MissingResult
 from tenure.jobs.attempt.step_table import StepTransaction
 from tenure.jobs.attempt.steps import Steps, _Call
 from tenure.jobs.execution import ticker
-from tenure.jobs.execution.items import Items, _Pace
+from tenure.jobs.execution.slots import Slots
 from tenure.jobs.model import incidents, states
 from tenure.jobs.model.records import Step, StoredRun
 from tenure.jobs.storage import JobStorage
+from tenure.jobs.sweep import _Sweep
 from tenure.jobs.transactions.outbox import OutboxMover
+from tenure.jobs.worker import served
 from tenure.jobs.worker.dispatcher import JobDispatcher
 from tests.simulation.jobs import scripts
 from tests.simulation.jobs.run import run
@@ -28,8 +28,8 @@ from tests.simulation.jobs.transactions import TransactionWorld
 from tests.simulation.jobs.world import World
 from tests.simulation.mutant import LIVENESS, SAFETY, Mutant, patched
 
-_decide, _new_item = ticker.decide, states.new_item
-_lock_row, _save, _time_left = StepTransaction._lock_row, Loop._save, Invocation.time_left
+_decide, _attempt_failed = ticker.decide, states.attempt_failed
+_lock_row, _time_left = StepTransaction._lock_row, Invocation.time_left
 
 
 async def _nothing(*_: object) -> None:
@@ -44,27 +44,8 @@ async def _no_incidents(*_: object, for_schedule: bool = False) -> incidents.Inc
     return incidents.Incidents()
 
 
-def _only_items_of_affected_loops(run: StoredRun, period: Any, real: Any = incidents._exposed_since) -> Any:
-    return real(replace(run, item=run.item and replace(run.item, once_per="run")), period)
-
-
-async def _move_cursor_first(loop: Loop) -> None:
-    progress = loop.progress
-    while progress.pending and progress.pending[0] in loop._met:
-        progress.after = progress.pending.pop(0)
-        del loop._met[progress.after]
-    await _save(loop)
-
-
-async def _pass_pending_items(loop: Loop) -> None:
-    loop.progress.after, loop.progress.pending = loop.position(), []
-    await _save(loop)
-
-
-def _item_of_one_run(*args: Any) -> StoredRun:
-    run = _new_item(*args)
-    run.item = run.item and replace(run.item, once_per="run")
-    return run
+def _too_many_slots(concurrency: int, *args: Any) -> Slots:
+    return Slots(concurrency + 4, *args)
 
 
 async def _only_claims_of_others(storage: JobStorage, run: StoredRun, worker: Worker) -> bool:
@@ -125,49 +106,34 @@ MUTANTS = {
         scripts.failover_loses_a_call,
         SAFETY + "twice",
     ),
-    "a new loop trusts that items without an outcome are new": Mutant(
-        patched(incidents, "_exposed_since", _only_items_of_affected_loops),
-        scripts.failover_loses_a_whole_loop_over_items,
-        SAFETY + "twice",
-    ),
     "an answer releases no run": Mutant(
         patched(JobStorage, "has_incident", lambda storage, for_schedule: True),
         scripts.failover_loses_a_call,
         SAFETY + "not happened",
     ),
-    "the cursor passes items that have no run": Mutant(
-        patched(Loop, "_save", _pass_pending_items), _serving("parallel", "kills", faults_s=8), SAFETY + "not happened"
+    "a child is younger than its parent": Mutant(
+        patched(incidents, "age_of_child", lambda *_: None),
+        scripts.failover_loses_only_a_child_that_has_run,
+        SAFETY + "twice",
     ),
-    "the cursor moves without delay": Mutant(
-        patched(Loop, "_save", _move_cursor_first), scripts.failover_loses_only_a_new_item, SAFETY + "not happened"
+    "a parent ignores a failover": Mutant(
+        patched(Invocation, "check_submissions", lambda _: None),
+        scripts.failover_loses_only_a_new_child,
+        SAFETY + "not happened",
     ),
-    "a loop ignores a failover": Mutant(
-        patched(Loop, "_check_nothing_lost", _nothing), scripts.failover_loses_only_a_new_item, SAFETY + "not happened"
-    ),
-    "a stale item is requeued": Mutant(
-        patched(rescue, "_is_stale_item", _nothing), scripts.frozen_worker_recreates_a_deleted_item, SAFETY + "twice"
+    "a child is deleted before its parent has finished": Mutant(
+        patched(_Sweep, "_is_open", _nothing), scripts.parent_dies_after_the_retention_of_its_child, SAFETY + "twice"
     ),
     "a rescue ignores the run's lease": Mutant(
         patched(rescue, "run_lease_name", lambda run: "job/other"),
         scripts.transaction_outlives_its_workers_lease,
         SAFETY + "taken over",
     ),
-    "each run has its own invoices": Mutant(
-        patched(states, "new_item", _item_of_one_run),
-        _serving("dunning", "service errors"),
-        SAFETY + "not listed",
-        seed=1,
-    ),
-    "a loop is too wide": Mutant(
-        patched(_Pace, "allowed", lambda pace, wanted, now: wanted + 4),
-        _serving("parallel", faults_s=1),
-        SAFETY + "items in progress",
-    ),
-    "the rate is ignored": Mutant(
-        patched(_Pace, "began", lambda *_: None), _serving("paced", faults_s=1), SAFETY + "exceeds its rate"
+    "a run that was claimed ahead starts at once": Mutant(
+        patched(served, "Slots", _too_many_slots), _serving("paced", faults_s=8), SAFETY + "runs in progress"
     ),
     "retry_after is ignored": Mutant(
-        patched(Items, "_pause", lambda *_: None),
+        patched(states, "attempt_failed", lambda *args: _attempt_failed(*args[:6])),
         _serving("paced", "service errors", faults_s=8),
         SAFETY + "asked to wait",
         seed=2,

@@ -38,13 +38,11 @@ class CallFaults(NamedTuple):
 class Effect(NamedTuple):
     """Identifies a side effect that must happen exactly once.
 
-    It does not include the idempotency key, so a key that changes by mistake is detected as a duplicate. ``id`` is
-    empty for an invoice, which must be charged once, whichever run finds it.
+    It does not include the idempotency key, so a key that changes by mistake is detected as a duplicate.
     """
 
     job: str
     id: str
-    item: int | None
     step: str
 
 

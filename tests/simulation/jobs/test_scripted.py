@@ -17,7 +17,7 @@ from tenure.jobs.worker.dispatcher import POLL_S
 from tests.simulation.jobs.backends import SimulatedStore
 from tests.simulation.jobs.clients import answer_truthfully
 from tests.simulation.jobs.processes import Process
-from tests.simulation.jobs.scripts import SCRIPTS, Stage, around_first_item, finish
+from tests.simulation.jobs.scripts import SCRIPTS, Stage, finish
 from tests.simulation.jobs.world import World
 
 
@@ -29,7 +29,7 @@ def world() -> Iterator[World]:
 
 
 @pytest.mark.parametrize("script", SCRIPTS)
-def test_rare_sequence_neither_loses_nor_repeats_an_item(script: Callable[[int], None]) -> None:
+def test_rare_sequence_neither_loses_nor_repeats_a_child(script: Callable[[int], None]) -> None:
     script(0)
 
 
@@ -139,31 +139,15 @@ def test_manual_run_is_recreated_if_only_its_request_survives(world: World, monk
     assert len(calls) == 1
 
 
-def test_crash_that_keeps_an_items_new_run_does_not_stop_the_loop() -> None:
-    stage = Stage(0, items=3)
-
-    async def crash() -> None:
-        stage.store.crash(0.0)
-
-    with contextlib.closing(stage.world), around_first_item(lambda: asyncio.sleep(0), crash):
-        assert (finish(stage.operator, stage.job.run("a")).state, sorted(stage.calls)) == ("done", [0, 1, 2])
-
-
-def test_loop_that_the_store_has_lost_starts_no_more_items(monkeypatch: pytest.MonkeyPatch) -> None:
-    # The second batch has four items, and the loss is so short that the worker keeps its lease.
-    monkeypatch.setattr("tenure.jobs.attempt.loop.BATCH_S", 1000)
-    monkeypatch.setattr("tests.simulation.jobs.scripts.BEFORE_STEP_S", 0.2)
-    stage = Stage(0, items=6)
-    # Without notifications, the worker would soon read the loop to see whether it was cancelled.
-    stage.store.notifies = True
+def test_crash_of_the_store_during_a_parent_puts_no_child_in_doubt() -> None:
+    stage = Stage(0, children=3, lingers_s=2)
     with contextlib.closing(stage.world):
         stage.start_worker()
         stage.submit()
-        while len(stage.began) < 4:
-            stage.wait(0.02)
-        assert "job/run/job/a" in stage.store.lose_writes(stage.world.timeline.now - 0.5, 0.0)
-        stage.wait(30)
-        assert len(stage.began) == 4
+        stage.wait(1)
+        stage.store.crash(0.0)
+        stage.check()
+        assert sorted(stage.calls) == [0, 1, 2]
 
 
 def test_held_run_costs_no_requests_and_continues_right_after_the_answer(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -190,36 +174,6 @@ def test_held_run_costs_no_requests_and_continues_right_after_the_answer(monkeyp
         assert stage.began == [0, 0]
         stage.wait(10)
         assert stage.calls == [0]
-
-
-def test_recreated_item_is_in_doubt_although_its_loop_survived(world: World) -> None:
-    store, calls = world.server, []
-    assert isinstance(store, SimulatedStore)
-    process, coordinator = world.connect("worker")
-
-    async def items(run: Any, after: int | None) -> list[int]:
-        return [] if after else [1]
-
-    async def charge(key: str) -> None:
-        calls.append(key)
-        assert store.lose_writes(0.1, 0.0) == ["job/item/job/1/a"]
-        # The loop saves nothing until the store's grace period has ended.
-        await asyncio.sleep(40)
-
-    async def function(run: Any, item: int) -> None:
-        await run.step("charge", charge)
-
-    async def main() -> None:
-        async with tenure.aio.job(coordinator, "job", each=items, once_per="run")(function) as job:
-            await asyncio.sleep(1)
-            await job.submit("a")
-            await asyncio.sleep(100)
-            await answer_truthfully(world, coordinator)
-            await asyncio.sleep(10)
-
-    with around_first_item(lambda: asyncio.sleep(0.2), lambda: asyncio.sleep(0)):
-        finish(process, main())
-    assert (len(calls), finish(process, coordinator.jobs.run("job", "a:1")).state) == (1, "in_doubt")
 
 
 @pytest.mark.parametrize("backend", ["store", "local"])

@@ -28,14 +28,14 @@ from tests.simulation.jobs.backends import Network, SimulatedStore, _Change, _Ro
 from tests.simulation.jobs.checks import Observer
 from tests.simulation.jobs.processes import Process, Timeline
 from tests.simulation.jobs.service import Effect, Service
-from tests.simulation.jobs.workload import Application, Spec
+from tests.simulation.jobs.workload import Application, Spec, split
 from tests.simulation.jobs.world import World
 
 # The step "credit" uses ``connection=``. The operator never resolves it, so the run would be reported as stuck if it
 # were ever in doubt.
 JOBS = {
     "credits": Spec(("credit", "plain")),
-    "interest": Spec(("credit", "keyed"), 5, {"item_concurrency": 3, "timeout": 4}),
+    "interest": Spec(("credit", "keyed"), 5, {"concurrency": 3, "timeout": 4}),
     "fees": Spec(("credit",), options={"every": 10, "catch_up": "all"}),
     "renewals": Spec(("plain", "credit"), delays=True),
 }
@@ -187,7 +187,8 @@ class Order:
 class TransactionalApplication(Application):
     def __init__(self, world: World, name: str) -> None:
         super().__init__(world.timeline, world.service, [], world.application.retention_s)
-        self.specs, self.active_at = {name: JOBS[name]}, {name: 0.0}
+        self.specs = split({name: JOBS[name]})
+        self.active_at = dict.fromkeys(self.specs, 0.0)
         self.ledger, self._server = Ledger(world.timeline, world.service), world.server
 
     def _job(self, coordinator: tenure.aio.Coordinator, name: str, version: int) -> AsyncJob:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from dataclasses import dataclass, field
+from collections.abc import AsyncIterator
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any
 
@@ -19,9 +20,8 @@ from tests.simulation.jobs.service import Call, CallFaults, Effect, Service, Too
 LEASE_S = 6.0
 LATE_AFTER_S = 30.0
 DAY_S = 86_400.0
-PAGE = 3
 LARGE_BYTES = 2000
-INVOICE_EVERY_S = 4.0
+CHILD = "-child"
 # The options of each step. Steps whose key is valid for a day never need an operator, and neither does "patient" as
 # long as its lookup works.
 STEPS: dict[str, dict[str, float]] = {
@@ -49,15 +49,15 @@ class Receipt:
 
 @dataclass(frozen=True)
 class Spec:
-    """Describes a job, or a schedule if it has no steps. Version 2 of each job has an extra final step, ``"added"``.
+    """Describes a job, or a schedule without steps and children. Version 2 has an extra final step, ``"added"``.
 
     Attributes:
-        items: the number of loop items, or 0 if the job is not a loop.
+        children: how many runs each run submits. See ``split``.
         delays: whether runs are submitted with a delay.
     """
 
     steps: tuple[str, ...] = ()
-    items: int = 0
+    children: int = 0
     options: dict[str, Any] = field(default_factory=dict)
     call_faults: CallFaults = field(default_factory=CallFaults)
     delays: bool = False
@@ -68,12 +68,25 @@ class Spec:
         return int(self.options.get("every", 0))
 
     @property
-    def by_invoice(self) -> bool:
-        """Whether the job is a loop over ``WHERE NOT paid``. Its ``items`` are the invoices that exist at first."""
-        return self.options.get("once_per") == "item"
+    def is_schedule(self) -> bool:
+        return not self.steps and not self.children
 
-    def effect(self, name: str, id: str, item: int | None, step: str) -> Effect:
-        return Effect(name, "" if self.by_invoice else id, item, step)
+
+def split(specs: dict[str, Spec]) -> dict[str, Spec]:
+    """Make two jobs of each spec with children: the parent gets the schedule and resources, and the child the rest."""
+    jobs = dict(specs)
+    for name, spec in specs.items():
+        if spec.children:
+            rest = dict(spec.options)
+            own = {option: rest.pop(option) for option in ("every", "catch_up", "resources") if option in rest}
+            jobs[name] = Spec(children=spec.children, options=own)
+            jobs[name + CHILD] = replace(spec, children=0, options=rest)
+    return jobs
+
+
+def root_of(name: str, id: str) -> tuple[str, str]:
+    """Return the job and id of a run's parent, or its own if it has none."""
+    return (name.removesuffix(CHILD), id.rpartition(":")[0]) if name.endswith(CHILD) else (name, id)
 
 
 JOBS = {
@@ -82,27 +95,25 @@ JOBS = {
     "payouts": Spec(("lookup", "patient")),
     "texts": Spec(("brief",)),
     "fragile": Spec(("keyed", "plain"), options={"max_attempts": 2}),
-    "mailing": Spec(("keyed", "plain"), items=5),
+    "mailing": Spec(("keyed", "plain"), children=5),
     "booking": Spec(("plain",), options={"resources": ["ledger"]}),
-    "billing": Spec(("keyed",), items=5, options={"every": 15, "catch_up": "all", "resources": ["ledger"]}),
+    "billing": Spec(("keyed",), children=5, options={"every": 15, "catch_up": "all", "resources": ["ledger"]}),
     "digest": Spec(("plain",), options={"every": 10, "catch_up": "latest"}),
     "statements": Spec(("plain",), options={"every": 10, "catch_up": "all"}),
     "refresh": Spec(("keyed",), options={"every": 10, "catch_up": "none"}),
     "tick-all": Spec(options={"every": 10, "catch_up": "all"}),
     "tick-latest": Spec(options={"every": 5, "catch_up": "latest", "jitter": 1}),
     "tick-none": Spec(options={"every": 10, "catch_up": "none"}),
-    "parallel": Spec(("keyed", "plain"), 8, {"item_concurrency": 4}),
-    "paced": Spec(("keyed",), 8, {"item_concurrency": 2, "item_rate": 1}, CallFaults(throttles=True)),
-    "throttled": Spec(("brief", "patient"), 6, {"item_concurrency": 3, "max_attempts": 3}, CallFaults(throttles=True)),
-    "bulky": Spec(("large", "keyed"), 6, {"item_concurrency": 4}),
+    "parallel": Spec(("keyed", "plain"), 8, {"concurrency": 4}),
+    "paced": Spec(("keyed",), 8, {"concurrency": 2}, CallFaults(throttles=True)),
+    "throttled": Spec(("brief", "patient"), 6, {"concurrency": 3, "max_attempts": 3}, CallFaults(throttles=True)),
+    "bulky": Spec(("large", "keyed"), 6, {"concurrency": 4}),
     "hung": Spec(("keyed", "plain"), options={"timeout": 4}, call_faults=CallFaults(hangs=True)),
     "blocked": Spec(("patient", "brief"), options={"timeout": 4}, call_faults=CallFaults(hangs=True, blocks=True)),
     "endless": Spec(("plain",), options={"concurrency": 1}, call_faults=CallFaults(hangs=True)),
-    "imports": Spec(("keyed object", "plain"), 6, {"item_concurrency": 3, "timeout": 4}, CallFaults(True, True, True)),
+    "imports": Spec(("keyed object", "plain"), 6, {"concurrency": 3, "timeout": 4}, CallFaults(True, True, True)),
     "receipts": Spec(("plain object", "brief object", "keyed")),
-    "unpaid": Spec(("keyed",), 5, {"every": 10, "once_per": "item"}),
-    "dunning": Spec(("plain", "keyed"), 4, {"every": 5, "once_per": "item", "item_concurrency": 3}),
-    "collections": Spec(("brief",), 4, {"once_per": "item", "concurrency": 2}),
+    "dunning": Spec(("plain", "keyed"), 4, {"every": 10, "catch_up": "all"}),
     "reminders": Spec(("plain",), delays=True),
 }
 
@@ -113,37 +124,28 @@ class Application:
     Attributes:
         starts: the number of calls of each function, by job and run id.
         active_at: when each job's function was last called.
-        invoices_until: new invoices are written until this time.
-        paid: the invoices that are marked as paid, each with the name of its job.
         limits: checks the start times of functions and steps.
     """
 
     def __init__(self, timeline: Timeline, service: Service, names: list[str], retention_s: float) -> None:
         self._timeline, self._service = timeline, service
-        self.specs = {name: JOBS[name] for name in names}
+        self.specs = split({name: JOBS[name] for name in names})
         self.retention_s = retention_s
         self.starts: Counter[tuple[str, str]] = Counter()
-        self.active_at = dict.fromkeys(names, 0.0)
-        self.invoices_until = 0.0
-        self.paid: set[tuple[str, int]] = set()
+        self.active_at = dict.fromkeys(self.specs, 0.0)
         self.limits = Limits(timeline)
 
     def define(self, coordinator: tenure.aio.Coordinator, version: int) -> dict[str, AsyncJob]:
         return {
-            name: self._job(coordinator, name, version) if spec.steps else self._schedule(coordinator, name)
+            name: self._schedule(coordinator, name) if spec.is_schedule else self._job(coordinator, name, version)
             for name, spec in self.specs.items()
         }
 
     def effects(self, name: str, id: str) -> list[Effect]:
-        """Return the effects that must have happened once a run and all its items are done."""
+        """Return the effects that must have happened once a run and all its children are done."""
         spec = self.specs[name]
-        return [spec.effect(name, id, item, step) for item in range(spec.items) or [None] for step in spec.steps]
-
-    def unpaid(self, name: str) -> list[int]:
-        """Return the items that a loop finds now. Only a scheduled loop gets new invoices."""
-        spec = self.specs[name]
-        added = min(self._timeline.now, self.invoices_until) // INVOICE_EVERY_S if spec.by_invoice and spec.every else 0
-        return [item for item in range(spec.items + int(added)) if (name, item) not in self.paid]
+        children = [each for number in range(spec.children) for each in self.effects(name + CHILD, f"{id}:{number}")]
+        return children + [Effect(name, id, step) for step in spec.steps]
 
     def _began(self, name: str, id: str) -> None:
         process: Any = asyncio.get_running_loop()
@@ -166,20 +168,23 @@ class Application:
 
     def _job(self, coordinator: tenure.aio.Coordinator, name: str, version: int) -> AsyncJob:
         spec = self.specs[name]
+        child = self._job(coordinator, name + CHILD, version) if spec.children else None
 
-        async def items(run: AsyncRun, after: int | None) -> list[int]:
-            self.active_at[name] = self._timeline.now
-            page = [item for item in self.unpaid(name) if after is None or item > after][:PAGE]
-            await asyncio.sleep(0.005)
-            return page
+        async def children(run: AsyncRun) -> AsyncIterator[tuple[str]]:
+            process: Any = asyncio.get_running_loop()
+            for number in range(spec.children):
+                self._service.on_call(process)
+                await asyncio.sleep(process.random.choice((0.005, 0.005, 0.5)))
+                yield (f"{run.id}:{number}",)
 
-        async def function(run: AsyncRun, item: int | None = None) -> None:
+        async def function(run: AsyncRun) -> None:
             self._began(name, run.id)
             with self.limits.function(name, spec.options, run):
+                if child is not None:
+                    await child.submit_many(children(run))
+                    return
                 for step in (*spec.steps, "added") if version > 1 else spec.steps:
-                    await self._step(job, run, spec.effect(name, run.id, item, step))
-                if spec.by_invoice and item is not None:
-                    self.paid.add((name, item))
+                    await self._step(job, run, Effect(name, run.id, step))
 
         options: dict[str, Any] = {
             "max_attempts": 100,
@@ -188,8 +193,6 @@ class Application:
             "retention": self.retention_s,
             **spec.options,
         }
-        if spec.items:
-            options = {"each": items, "once_per": "run", **options}
         job = tenure.aio.job(coordinator, name, version=version, lease_time=LEASE_S, **options)(function)
         return job
 

@@ -4,7 +4,7 @@ Faults are injected until ``calm_at``. The seed selects the jobs, and which of t
 to the main fault. The checks are in ``checks.py``, and they allow for these documented limitations:
 
 - A store that loses writes can lose an entire submitted run, or the record of a duplicate. An id that is submitted
-  again after that, or after its retention, runs again.
+  again after that, or after its retention, runs again. A child has this excuse only if its parent has.
 - If a call is resolved as not done while it is in flight, only its own worker can report the duplicate, so it goes
   unreported if that worker dies first.
 - The age of an idempotency key is measured by the store's clock, so setting that clock back makes the key trusted for
@@ -30,7 +30,7 @@ from tests.simulation.jobs.backends import GRACE_S, LATE_MAX_S, Network, Simulat
 from tests.simulation.jobs.checks import NOT_STORED, Observer, Run
 from tests.simulation.jobs.processes import Process, Timeline
 from tests.simulation.jobs.service import Service, TooManyRequests
-from tests.simulation.jobs.workload import DAY_S, JOBS, Application
+from tests.simulation.jobs.workload import CHILD, DAY_S, JOBS, Application
 
 COMMON = ("kills", "freezes", "partitions", "lost messages", "service errors", "deployment", "commands")
 FAULTS = ("common", "store crash", "lost writes", "worker's clock", "store's clock", "no workers")
@@ -50,9 +50,7 @@ EVENTS_MAX = 120_000
 REDUCED_LIMITS = {
     "sweep.DETAILS_KEPT": 2,
     "sweep.HISTORY_LENGTH": 3,
-    "model.brake.PAUSE_AFTER_FAILURES": (2, 4),
-    "execution.items.TURN_S": 4.0,
-    "execution.items.BETWEEN_TURNS_S": 8.0,
+    "submission.ENTRIES_PER_BATCH": 3,
     "admin.health.NO_WORKER_S": 0.0,
 }
 
@@ -92,7 +90,6 @@ class World:
         if "billing" in names and "booking" not in names and not jobs:
             names.append("booking")
         self.application = Application(timeline, self.service, names, draw.choice((60.0, 7 * DAY_S, 7 * DAY_S)))
-        self.application.invoices_until = self.calm_at
         self.application.limits.undisturbed = fault == "common" and {*self.common} <= {"service errors", "deployment"}
         self.version = 1
         self.numbers = itertools.count()
@@ -204,7 +201,9 @@ class World:
                 draw.uniform(0, span_s),
                 lambda: self._inject_fault(draw.choice(list(self._victims))) if self._victims else None,
             )
-        if "service errors" in self.common and any(spec.by_invoice for spec in self.application.specs.values()):
+        if "service errors" in self.common and any(
+            spec.children and spec.every for spec in self.application.specs.values()
+        ):
             at(begins_s := draw.uniform(0, span_s / 2), self.service.go_down, min(OUTAGE_S, span_s - begins_s))
         if "deployment" in self.common:
             at(draw.uniform(0, span_s - 15), self._deploy)
@@ -273,7 +272,7 @@ class World:
             self.timeline.note(f"FAULT the store loses {last_s:.2f} s of writes, and is down for {down_s:.1f} s")
             for key in self.server.lose_writes(last_s, down_s):
                 _, kind, name, id, *_ = [*key.split("/"), "", "", ""]
-                if kind == "run" and id.startswith("run-"):
+                if kind == "run" and id.startswith("run-") and not name.endswith(CHILD):
                     self.forgotten.add((name, id))
                 elif kind == "duplicate":
                     self.erased.add(id)
