@@ -102,9 +102,9 @@ def test_keys_and_notifications_do_not_change(tenure_local: tenure.Coordinator) 
     assert Message.parse(f"{message},later") == message
 
 
-@pytest.mark.parametrize(("parent", "data"), [("", b"done 11 b1"), ("job/run/all/night", b"done 11 b1 all/night")])
+@pytest.mark.parametrize(("parent", "data"), [("", b"done 11 b1 "), ("job/run/all/night", b"done 11 b1 all/night")])
 def test_outcomes_do_not_change(parent: str, data: bytes) -> None:
-    assert encode_run(replace(RUN, state="done", parent=parent, stub=True)) == data, ADVICE
+    assert encode_run(replace(RUN, state="done", parent=parent, outcome_only=True)) == data, ADVICE
     found = decode_run(keys.key_of(RUN), Record(data, 1, None))
     assert (encode_run(found), found.parent) == (data, parent)
 

@@ -16,8 +16,7 @@ from tests.docs.markdown import examples
 from tests.integrations.support import Servers
 from tests.integrations.test_django import FILES, SETTINGS, project
 from tests.jobs.support_lost_writes import until
-from tests.jobs.test_lost_writes_servers import disconnect, promote
-from tests.stores.support_postgresql import DurablePostgres
+from tests.stores.support_postgresql import DurablePostgres, disconnect, promote
 from tests.support import eventually
 from tests.support.services import CARD, CONFIGURE_STRIPE, MailServer, StripeServer, running_stripe, stripe_variables
 

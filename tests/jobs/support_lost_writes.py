@@ -6,14 +6,21 @@ import contextlib
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
-from datetime import datetime, timedelta
+from datetime import datetime, timedelta, timezone
 from typing import Any
 
 import tenure
+from tenure.core.backend import Write
+from tenure.core.values import Record
 from tenure.jobs import Job, Run, RunState
 from tenure.jobs.model.states import HELD
+from tenure.jobs.storage import JobStorage, queues
+from tenure.jobs.storage.encoding import decode_run
+from tenure.runtime.steps import without_loop
+from tenure.testing import FakeCoordinator
 from tests.jobs.support_jobs import DAY
 from tests.support import eventually
+from tests.support.losses import open_incident
 
 PATIENCE_S = 40.0
 # Most tests wait for this long at least once, but no lease may expire because the machine stalls for a moment.
@@ -237,3 +244,35 @@ def _due(id: str) -> datetime:
 def _missing(times: list[datetime]) -> list[datetime]:
     step = timedelta(seconds=EVERY_S)
     return [due for number in range((times[-1] - times[0]) // step) if (due := times[0] + number * step) not in times]
+
+
+def write_back(fake: FakeCoordinator, records: dict[str, Record]) -> None:
+    for key, record in records.items():
+        position = queues.position_of(decode_run(key, record), 0.0) if key.startswith("job/run/") else None
+        without_loop(JobStorage(fake)._write(Write(key.encode(), record.value, None, None, position=position)))
+
+
+class Backup:
+    """A copy of all job records."""
+
+    def __init__(self, fake: FakeCoordinator) -> None:
+        fake.clock.advance(1)
+        self._fake, self._records = fake, dict(fake.records.list("job/"))
+        self.taken = datetime.fromtimestamp(round(JobStorage(fake).now(), 3), timezone.utc)
+
+    def put_back(self) -> None:
+        fake = self._fake
+        fake.clock.advance(1)
+        for key, _ in list(fake.records.list("job/")):
+            fake.records.delete(key)
+        write_back(fake, self._records)
+
+    def restore(self, *, answer: bool = True, copy: bool = False) -> None:
+        self.put_back()
+        open_incident(self._fake, self.taken.timestamp(), copy=copy)
+        if answer:
+            self.answer()
+        self._fake.clock.advance(1)
+
+    def answer(self) -> None:
+        self._fake.jobs.answer_incident("restored", restored_to=self.taken)

@@ -4,62 +4,26 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from datetime import datetime, timezone
+from datetime import datetime
 from typing import Any
 
 import pytest
 
 import tenure
-from tenure.core.backend import Write
-from tenure.core.values import Record
 from tenure.jobs import Run
 from tenure.jobs.admin.recovery import affected_jobs
 from tenure.jobs.model.states import HELD
-from tenure.jobs.storage import JobStorage, queues
-from tenure.jobs.storage.encoding import decode_run
+from tenure.jobs.storage import JobStorage
 from tenure.runtime.errors import VersionConflictError
 from tenure.runtime.steps import without_loop
 from tenure.testing import Crash, FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import DAY, Service, before_write, only, states, stepping, stored_keys
+from tests.jobs.support_lost_writes import Backup
 from tests.jobs.support_schedules import KINDS, NEVER, PERIOD, Timeline, outcomes, periodic, problem_ids
 from tests.support import eventually
 from tests.support.losses import open_incident
 
 pytestmark = [pytest.mark.quick, pytest.mark.shows("K13")]
-
-RUNS = ("job/run/",)
-
-
-def write_back(fake: FakeCoordinator, records: dict[str, Record]) -> None:
-    for key, record in records.items():
-        position = queues.position_of(decode_run(key, record), 0.0) if key.startswith(RUNS) else None
-        without_loop(JobStorage(fake)._write(Write(key.encode(), record.value, None, None, position=position)))
-
-
-class Backup:
-    """A copy of all job records."""
-
-    def __init__(self, fake: FakeCoordinator) -> None:
-        fake.clock.advance(1)
-        self._fake, self._records = fake, dict(fake.records.list("job/"))
-        self.taken = datetime.fromtimestamp(round(JobStorage(fake).now(), 3), timezone.utc)
-
-    def put_back(self) -> None:
-        fake = self._fake
-        fake.clock.advance(1)
-        for key, _ in list(fake.records.list("job/")):
-            fake.records.delete(key)
-        write_back(fake, self._records)
-
-    def restore(self, *, answer: bool = True, copy: bool = False) -> None:
-        self.put_back()
-        open_incident(self._fake, self.taken.timestamp(), copy=copy)
-        if answer:
-            self.answer()
-        self._fake.clock.advance(1)
-
-    def answer(self) -> None:
-        self._fake.jobs.answer_incident("restored", restored_to=self.taken)
 
 
 def work(job: tenure.jobs.Job, seconds: float = 0) -> None:

@@ -27,7 +27,7 @@ from tests.cluster.test_backup import run_json
 from tests.jobs.support_jobs import stepping
 from tests.jobs.support_lost_writes import CUSTOMERS, LEASE_S, PARENTS, PLAIN, Shop, until
 from tests.jobs.transactions.test_outbox import move
-from tests.stores.support_postgresql import DurablePostgres
+from tests.stores.support_postgresql import DurablePostgres, disconnect, promote, url_of_both
 from tests.stores.support_redis import download_backup, follow, sentinel_url, watched
 from tests.stores.support_servers import Redis
 from tests.support.nodes import NodeGroup
@@ -197,24 +197,6 @@ def test_crash_of_postgresql_while_nothing_is_due_does_not_affect_later_work(ser
         assert shop.skip_reasons() == set()
 
 
-def promote(standby: DurablePostgres) -> None:
-    standby.execute("SELECT pg_promote()")
-    standby.set("synchronous_standby_names", "")
-
-
-def disconnect(primary: DurablePostgres, standby: DurablePostgres) -> None:
-    """Let the standby catch up, and then stop its replication."""
-    ((written,),) = primary.execute("SELECT pg_current_wal_lsn()::text")
-    until(lambda: standby.execute(f"SELECT pg_last_wal_replay_lsn() >= '{written}'")[0][0], "the standby has caught up")
-    standby.set("primary_conninfo", "")
-    until(lambda: not primary.execute("SELECT pid FROM pg_stat_replication"), "the standby is disconnected")
-
-
-def url_of_both(primary: DurablePostgres, standby: DurablePostgres) -> str:
-    hosts = f"127.0.0.1:{primary.port},127.0.0.1:{standby.port}"
-    return f"postgresql://shop@{hosts}/postgres?target_session_attrs=read-write&{GRACE}"
-
-
 @pytest.mark.parametrize("survivor", [True, False])
 def test_switchover_to_a_synchronous_standby_needs_an_answer_unless_a_worker_survives(
     server: DurablePostgres, survivor: bool
@@ -225,7 +207,7 @@ def test_switchover_to_a_synchronous_standby_needs_an_answer_unless_a_worker_sur
             lambda: server.execute("SELECT sync_state FROM pg_stat_replication") == [("sync",)],
             "the standby is synchronous",
         )
-        url = url_of_both(server, standby)
+        url = url_of_both(server, standby, LEASE_S)
 
         def switch() -> None:
             server.stop()
@@ -240,7 +222,7 @@ def test_switchover_to_a_synchronous_standby_needs_an_answer_unless_a_worker_sur
 @pytest.mark.parametrize("survivor", [True, False])
 def test_failover_to_an_asynchronous_standby(server: DurablePostgres, survivor: bool) -> None:
     with DurablePostgres(server).running() as standby:
-        url = url_of_both(server, standby)
+        url = url_of_both(server, standby, LEASE_S)
 
         def fail_over() -> None:
             server.stop()
@@ -282,7 +264,7 @@ def test_step_is_repeated_if_a_failover_loses_only_its_transaction(
             standby.set("primary_conninfo", f"{server.url}?application_name=pg_receivewal")
             names = "SELECT application_name FROM pg_stat_replication"
             until(lambda: server.execute(names) == [("pg_receivewal",)], "the standby has reconnected")
-        database = url_of_both(server, standby).removesuffix(f"&{GRACE}")
+        database = url_of_both(server, standby, LEASE_S).removesuffix(f"&{GRACE}")
         # The worker's lease, which is limited by the grace period, has to outlast the failover.
         with tenure.connect(f"{database}&grace=10") as coordinator, tenure.job(coordinator, "job")(function) as job:
             assert coordinator.promises.records == ("may_lose_writes" if standby_is_visible else "durable")

@@ -157,3 +157,25 @@ def patient_cancellation(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(f"tenure.stores.providers.postgresql.{constant}", TIMEOUT_S)
     # A cancellation that arrives before its statement is only repeated after this time.
     monkeypatch.setattr("tenure.stores.providers.postgresql.connection._CANCEL_RESPONSE_S", TIMEOUT_S / 4)
+
+
+def promote(standby: DurablePostgres) -> None:
+    standby.execute("SELECT pg_promote()")
+    standby.set("synchronous_standby_names", "")
+
+
+def disconnect(primary: DurablePostgres, standby: DurablePostgres) -> None:
+    """Let the standby catch up, and then stop its replication."""
+    ((written,),) = primary.execute("SELECT pg_current_wal_lsn()::text")
+    eventually(
+        lambda: standby.execute(f"SELECT pg_last_wal_replay_lsn() >= '{written}'")[0][0],
+        40,
+        "the standby has caught up",
+    )
+    standby.set("primary_conninfo", "")
+    eventually(lambda: not primary.execute("SELECT pid FROM pg_stat_replication"), 40, "the standby is disconnected")
+
+
+def url_of_both(primary: DurablePostgres, standby: DurablePostgres, grace_s: float) -> str:
+    hosts = f"127.0.0.1:{primary.port},127.0.0.1:{standby.port}"
+    return f"postgresql://shop@{hosts}/postgres?target_session_attrs=read-write&grace={grace_s}"

@@ -158,7 +158,7 @@ def test_unreadable_record_is_reported_alongside_other_problems(
 
 
 def test_unreadable_run_is_reported(tenure_fake: FakeCoordinator) -> None:
-    position = Position(queues.of_state("ready", "job", "run"), 1)
+    position = Position(queues.of_state("ready", "job"), 1)
     without_loop(JobStorage(tenure_fake)._write(Write(b"job/run/job/a", b'{"format":99}', None, 0, position=position)))
     assert problem_ids(tenure_fake) == ["job:unreadable"]
 

@@ -187,9 +187,9 @@ def test_finding_a_run_on_postgresql_reads_a_bounded_number_of_rows(count: int) 
         with tenure.connect(url) as coordinator:
             job = tenure.job(coordinator, "job")(print)
             job.run("seed")
-            # Like a run on a Raft group, a stub takes its id from its key, so it can be copied.
+            # A run of which only the outcome is stored takes its id from its key, so it can be copied.
             storage = JobStorage(coordinator)
-            without_loop(storage.save(replace(stored(coordinator, "seed"), stub=True)))
+            without_loop(storage.save(replace(stored(coordinator, "seed"), outcome_only=True)))
         server.execute(COPY, [count])
         server.execute("ANALYZE tenure.tenure_documents")
         searches: list[tuple[Any, int]] = [

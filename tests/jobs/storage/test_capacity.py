@@ -22,7 +22,6 @@ from tests.jobs.support_jobs import (
     stored_keys,
     sweep_now,
 )
-from tests.jobs.support_schedules import Timeline, problem_ids
 from tests.support import eventually
 
 pytestmark = pytest.mark.quick
@@ -230,7 +229,9 @@ def test_failing_schedule_leaves_room_for_other_jobs(tenure_fake: FakeCoordinato
 @pytest.mark.full
 @pytest.mark.shows("M21")
 @pytest.mark.usefixtures("tiny_group")
-def test_parent_whose_list_does_not_fit_at_once_finishes(tenure_fake: FakeCoordinator, job: Job, ran: list[str]) -> None:
+def test_parent_whose_list_does_not_fit_at_once_finishes(
+    tenure_fake: FakeCoordinator, job: Job, ran: list[str]
+) -> None:
     fill_to(tenure_fake, FULL_THRESHOLD - 0.15)
     parent = tenure.job(tenure_fake, "parent", max_attempts=3)(lambda run: job.submit_many((id,) for id in range(100)))
     with JobDriver([parent, job], raise_errors=False) as driver:

@@ -99,7 +99,7 @@ def test_failure_that_is_only_kept_as_an_example_is_shown(
 
     assert [bill.run("a").state for _ in range(2)] == ["waiting", "done"]
     sweep_now(bill)
-    assert stored(tenure_fake).stub
+    assert stored(tenure_fake).outcome_only
     state = tenure_fake.jobs.run("job", "a")
     assert (state.id, state.state, "in bill" in str(state.traceback)) == ("a", "done", True)
 

@@ -14,8 +14,8 @@ from tenure.jobs.attempt.calls import error_handler
 from tenure.jobs.attempt.claim import Claim, ClaimLost, EndAttempt, discard
 from tenure.jobs.attempt.invocation import Body, Invocation
 from tenure.jobs.attempt.runners import UNWIND_S, Runner, UserCall
-from tenure.jobs.model.logs import call_of, limited
 from tenure.jobs.model import states
+from tenure.jobs.model.logs import call_of, limited
 from tenure.jobs.model.records import Work
 from tenure.observe.jobs import CallKind, JobFailure, log_fields, observers
 from tenure.runtime import logs
