@@ -121,7 +121,7 @@ def test_error_stops_the_submission_and_a_repeat_completes_it(
 
     with monkeypatch.context() as patch:
         patch.setattr(submission, "add_run", add_run)
-        with pytest.raises(raised, match=f"{'only 5 of 100.*' if accepted else ''}the backend is down"):
+        with pytest.raises(raised, match=f"{'only 5 runs.*' if accepted else ''}the backend is down"):
             submit_many(tenure_local, entries, blocks=blocks)
     assert len(tried) == accepted + 1
     assert submit_many(tenure_local, entries, blocks=blocks) == 100 - accepted

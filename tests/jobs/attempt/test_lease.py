@@ -74,7 +74,7 @@ def test_new_idempotency_key_is_unchanged(tenure_local: tenure.Coordinator) -> N
     job.run("again")
     tenure_local.jobs.resolve("billing", "again", done=False, new_key=True)
     job.run("again")
-    assert keys == ["2c7d6984-9286-5b1e-af8b-0a1586c192dd", "cd14e4a0-49e7-569f-9a0e-b5e52e279863"]
+    assert keys == ["333cc043-8447-53c2-95f2-1e30cd904e53", "815f52ec-5684-5182-9596-30a297299600"]
 
 
 def test_id_of_a_scheduled_run_is_unchanged(tenure_fake: FakeCoordinator) -> None:

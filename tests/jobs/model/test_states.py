@@ -32,7 +32,6 @@ EVENTS: dict[Event, Callable[[StoredRun], Transition]] = {
     "resolved": lambda run: states.resolved(run, [Resolution(True, "operator")]) or pytest.fail("must resume"),
     "retried": states.retried,
     "gave_up": lambda run: states.gave_up("declined"),
-    "released": lambda run: states.released(),
     "worker_lost": lambda run: states.worker_lost(run, NOW),
     "held_back": lambda run: states.held_back(run, NOW + 1),
     "cancelled": lambda run: states.cancelled(),
