@@ -20,7 +20,7 @@ FAULTS_HEAD = (
     "duplicates, with keys", "duplicates, no keys", "in doubt, no keys", "lost",
     "takeover after a kill, p50 and p99", "takeover without a restart",
 )  # fmt: skip
-SPEED_HEAD = ("items per second", "relative to DBOS")
+SPEED_HEAD = ("customers per second", "relative to DBOS")
 PATIENCE_S = 20
 
 
@@ -41,9 +41,11 @@ def run(*arguments: str) -> dict[str, str]:
 
 def under_faults(row: list[str], options: argparse.Namespace) -> list[str]:
     same = [*row, "--billing-only", "--unanswered=0", "--node-kills=0", f"--seed={options.seed}"]
-    sized = [*same, f"--items={options.items}", f"--kills={options.kills}"]
+    sized = [*same, f"--customers={options.customers}", f"--kills={options.kills}"]
     keys, no_keys = run(*sized), run(*sized, "--no-keys")
-    gone = run(*same, "--items=600", "--kills=1", "--freezes=0", "--cuts=0", "--no-restart", f"--patience={PATIENCE_S}")
+    gone = run(
+        *same, "--customers=600", "--kills=1", "--freezes=0", "--cuts=0", "--no-restart", f"--patience={PATIENCE_S}"
+    )
     return [
         keys["charged twice"],
         no_keys["charged twice"],
@@ -57,7 +59,10 @@ def under_faults(row: list[str], options: argparse.Namespace) -> list[str]:
 def speeds(options: argparse.Namespace) -> dict[str, list[str]]:
     """Measure the libraries in turn, and compute each ratio within one round."""
     rounds = [
-        {name: float(run(*row, "--calm", f"--items={options.items}")["items per second"]) for name, row in ROWS.items()}
+        {
+            name: float(run(*row, "--calm", f"--customers={options.customers}")["customers per second"])
+            for name, row in ROWS.items()
+        }
         for _ in range(options.rounds)
     ]
     cells = {}
@@ -73,7 +78,7 @@ def speeds(options: argparse.Namespace) -> dict[str, list[str]]:
 
 def main() -> None:
     parser = argparse.ArgumentParser("python -m bench.billing.compare", description=__doc__)
-    parser.add_argument("--items", type=int, default=3000, help="customers in each run (default 3000)")
+    parser.add_argument("--customers", type=int, default=3000, help="customers in each run (default 3000)")
     parser.add_argument("--kills", type=int, default=30, help="SIGKILLs in each run with faults (default 30)")
     parser.add_argument("--rounds", type=int, default=3, help="runs without faults, for each library (default 3)")
     parser.add_argument("--seed", type=int, default=1, help="seed for the timing and targets of faults (default 1)")

@@ -53,11 +53,10 @@ def define(coordinator: tenure.aio.Coordinator, version: int, draw: random.Rando
         for number in range(steps := int(seconds // STEP_S) + 1):
             await run.step(f"part {number}", lambda key: call(seconds / steps), key_ttl=DAY_S)
 
-    async def customers(run: AsyncRun, after: int | None) -> range:
-        return range((after or 0) + 1, CUSTOMERS + 1)
+    bill = tenure.aio.job(coordinator, "bill", version=version, concurrency=2)(work)
 
-    async def bill(run: AsyncRun, customer: int) -> None:
-        await work(run, draw.choice(RUN_S) / 4)
+    async def billing(run: AsyncRun) -> None:
+        await bill.submit_many((f"{run.id}:{customer}", draw.choice(RUN_S) / 4) for customer in range(CUSTOMERS))
 
     async def tick(due: datetime) -> None:
         await asyncio.sleep(draw.choice(TICK_S))
@@ -65,13 +64,11 @@ def define(coordinator: tenure.aio.Coordinator, version: int, draw: random.Rando
     jobs: list[AsyncJob] = [
         tenure.aio.job(coordinator, "mail", version=version, concurrency=2)(work),
         tenure.aio.job(coordinator, "export", version=version, resources=["invoices"])(work),
-        tenure.aio.job(
-            coordinator, "billing", every=600, each=customers, once_per="run", item_concurrency=2,
-            resources=["invoices"], version=version,
-        )(bill),
+        tenure.aio.job(coordinator, "billing", every=600, resources=["invoices"], version=version)(billing),
+        bill,
         tenure.aio.scheduled(coordinator, "sync", every=30)(tick),
         tenure.aio.scheduled(coordinator, "poll", every=20, catch_up="none")(tick),
-    ]  # fmt: skip
+    ]
     return {job.name: job for job in jobs}
 
 

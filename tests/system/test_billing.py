@@ -42,7 +42,7 @@ def test_no_charge_is_repeated_or_lost_under_all_faults(service: list[str]) -> N
         sys.executable,
         "-m",
         "tests.system.billing",
-        "--items=200",
+        "--customers=200",
         "--kills=2",
         "--lease=1",
         "--no-fsync",

@@ -22,9 +22,12 @@ from tests.support.postgres import running_postgres
 from tests.system.billing.books import SCHEMA, count
 from tests.system.billing.director import Director
 from tests.system.billing.service import Payments
+from tests.system.billing.shop import CONCURRENCY
 from tests.system.billing.workers import WORKERS
 
 BAR = 30
+# A worker needs about 50 MiB. Holding a list of 100,000 runs would take more than as much again.
+WORKER_MAX_MIB = 100
 ONE_SERVER = "postgresql"
 
 DESCRIPTION = f"""\
@@ -34,18 +37,21 @@ Bills customers through an HTTP service and writes their invoices to PostgreSQL 
 killed, and tenants are added and removed. Two more jobs update the same row. Release 2, which also sends receipts,
 replaces release 1 and is then rolled back. The HTTP service counts all charges and receipts.
 
-The exit status is 1 if a charge or a receipt is duplicated or lost, an update is lost, or the work stalls.
+The exit status is 1 if a charge or a receipt is duplicated or lost, an update is lost, or the work stalls,
+or if a worker takes no part or uses more than {WORKER_MAX_MIB} MiB.
 With idempotency keys it is also 1 if a customer is left in doubt. The exception is a receipt that was in flight
 during the rollback, because release 1 has no such step.
 """
 EPILOG = """\
 Requires Linux, the PostgreSQL server executables (Debian: postgresql), and the packages psycopg and pytest.
 
-    python -m tests.system.billing --items 1000 --kills 20     a quick run
+    python -m tests.system.billing --customers 1000 --kills 20     a quick run
     python -m tests.system.billing                             the full run
     python -m tests.system.billing --no-keys                   a service that does not support idempotency keys
-    python -m tests.system.billing --items 10000 --kills 100 --connect postgresql
+    python -m tests.system.billing --customers 10000 --kills 100 --connect postgresql
                                                         use the new PostgreSQL server as the backend instead of Raft
+    python -m tests.system.billing --tenants 1 --kills 30 --freezes 10 --connect postgresql
+                                                        one run submits all 100,000
     python -m bench.billing.compare                     compare with redis-py's Lock and DBOS
 """
 
@@ -53,13 +59,20 @@ Requires Linux, the PostgreSQL server executables (Debian: postgresql), and the 
 def parse() -> argparse.Namespace:
     parser = argument_parser("tests.system.billing", DESCRIPTION, EPILOG)
     add = parser.add_argument
-    add("--items", type=int, default=100_000, help="customers to bill (default 100000)")
+    add("--customers", type=int, default=100_000, help="customers to bill (default 100000)")
+    add("--tenants", type=int, default=24, help="lists into which the customers are divided (default 24)")
     add("--kills", type=int, default=1000, help="SIGKILLs of workers (default 1000)")
     add("--freezes", type=int, help="SIGSTOPs that outlast the lease (default 1 + kills / 50)")
     add("--cuts", type=int, help="network partitions between a worker and the backend (default 1 + kills / 100)")
     add("--node-kills", type=int, help="SIGKILLs of the Raft leader, without --connect (default 1 + kills / 100)")
     add("--no-keys", action="store_true", help="the service ignores idempotency keys and charges on every call")
-    add("--item-concurrency", type=int, default=1, metavar="N", help="concurrent items in each loop (default 1)")
+    add(
+        "--concurrency",
+        type=int,
+        default=CONCURRENCY,
+        metavar="N",
+        help=f"concurrent runs in each worker (default {CONCURRENCY})",
+    )
     add("--lease", type=int, default=3, metavar="S", help="the lease time in seconds (default 3)")
     add("--latency", type=float, default=0.02, metavar="S", help="seconds that a call takes (default 0.02)")
     add(
@@ -95,15 +108,15 @@ def parse() -> argparse.Namespace:
         parser.error(f"--no-restart needs --billing-only, and fewer than {WORKERS} kills")
     if options.system != "tenure" and bool(options.connect) != bool(options.database):
         parser.error("with --system, pass both --connect and --database, or neither")
-    if options.item_concurrency < 1 or (options.item_concurrency > 1 and options.system != "tenure"):
-        parser.error("--item-concurrency must be at least 1, and applies only to tenure")
+    if options.concurrency < 1 or (options.concurrency != CONCURRENCY and options.system != "tenure"):
+        parser.error("--concurrency must be at least 1, and applies only to tenure")
     if options.no_fsync and (options.connect or options.system != "tenure"):
         parser.error("--no-fsync only applies to new nodes, so it cannot be combined with --connect or --system")
     for name, kills_for_one in (("freezes", 50), ("cuts", 100), ("node_kills", 100)):
         if getattr(options, name) is None:
             setattr(options, name, 1 + options.kills // kills_for_one)
-    if options.items < max(200, 10 * options.kills):
-        parser.error("--items must be at least 200, and at least 10 per kill")
+    if options.customers < max(200, 10 * options.kills):
+        parser.error("--customers must be at least 200, and at least 10 per kill")
     if options.connect == "local":
         parser.error("worker processes cannot share the local backend; pass Raft nodes or a URL to --connect")
     if options.connect == ONE_SERVER and options.database:
@@ -113,7 +126,7 @@ def parse() -> argparse.Namespace:
 
 def draw(director: Director, charged: int, end: str = "") -> None:
     options = director.options
-    bar = "#" * min(BAR, BAR * charged // options.items)
+    bar = "#" * min(BAR, BAR * charged // options.customers)
     sys.stderr.write(f"\r[{bar:<{BAR}}] {charged} charged, {director.happened['kills']} of {options.kills} kills{end}")
 
 
@@ -132,7 +145,7 @@ def direct(director: Director) -> tuple[list[RunState], bool]:
                 return doubts, True
         time.sleep(0.01)
     print_line(f"\nno customer was charged for {director.options.patience} s", sys.stderr)
-    left = list(director.coordinator.jobs.runs("billing")) if director.coordinator else []
+    left = list(director.coordinator.jobs.runs()) if director.coordinator else []
     for run in left:
         if run.state != "in_doubt":
             print_line(str(run), sys.stderr)
@@ -171,12 +184,18 @@ def report_results(director: Director, doubts: list[RunState], seconds: float) -
         "receipts lost": len(set(by_release_2) - set(service.receipts)),
         "lost updates of the shared row": column("SELECT (SELECT count(*) FROM writes) - total FROM totals")[0],
     }
-    # Exclude the ramp-up, and the end, when some loops have already finished.
+    charges = director.workers.charges()
+    if director.options.system == "tenure":
+        harm["workers that charged nobody"] = charges.count(0)
+        harm[f"MiB of a worker above {WORKER_MAX_MIB}"] = max(0, director.peak_mib - WORKER_MAX_MIB)
+    # Exclude the ramp-up, and the end, when some tenants have already finished.
     busy = service.charged_at[len(service.charged_at) // 10 : len(service.charged_at) * 8 // 10]
     takeovers = director.takeovers(quiet=False)
     figures = {
         "charged once": found.once,
         **harm,
+        "charges by worker": charges,
+        "peak memory of a worker": f"{director.peak_mib} MiB",
         "in doubt": found.in_doubt,
         "receipts left in doubt by the rollback": len(rolled_back),
         "retries deduplicated by key": service.repeats,
@@ -186,7 +205,7 @@ def report_results(director: Director, doubts: list[RunState], seconds: float) -
         "takeover after a kill, p50 and p99": percentiles(takeovers),
         "takeover without other faults, p50 and p99": percentiles(director.takeovers(quiet=True)),
         "longest takeover": f"{takeovers[-1]:.2f} s" if takeovers else "none",
-        "items per second": f"{len(busy) / (busy[-1] - busy[0]):.0f}" if len(busy) > 1 else "0",
+        "customers per second": f"{len(busy) / (busy[-1] - busy[0]):.0f}" if len(busy) > 1 else "0",
         "time": f"{seconds:.0f} s",
         "load average": f"{os.getloadavg()[1]:.1f}",
     }

@@ -31,11 +31,11 @@ PROGRAMS = {
     "redis": "bench.billing.with_redis",
     "dbos": "bench.billing.with_dbos",
 }
-TENANTS = 24
 # The number of tenants that are billed concurrently.
 CONCURRENT_TENANTS = 6
-# These additional tenants leave before all their customers are billed.
-LEAVING = (101, 102)
+# These additional tenants leave while their customers are being billed.
+LEAVING = (-1, -2)
+LEAVING_CUSTOMERS = 100
 # All faults occur within this fraction of the charges, so that work is still in progress.
 FAULTS_UNTIL = 0.85
 TICK_S = 0.1
@@ -56,6 +56,7 @@ class Director:
     ) -> None:
         self.options, self.service, self.database, self.group = options, service, database, group
         self.happened: Counter[str] = Counter()
+        self.peak_mib = 0
         self.coordinator = tenure.connect(options.connect) if options.system == "tenure" else None
         self._chance = random.Random(options.seed)
         shop = Shop(
@@ -66,9 +67,9 @@ class Director:
             lease=options.lease,
             database=options.database,
             billing_only=options.billing_only,
-            item_concurrency=options.item_concurrency,
+            concurrency=options.concurrency,
         )
-        self._workers = Workers(shop, service, self._chance, log)
+        self.workers = Workers(shop, service, self._chance, log)
         self._timers: list[tuple[float, Callable[[], object]]] = []
         self._tenants: set[int] = set()
         # The ticks during which a fault other than a kill was active.
@@ -78,30 +79,31 @@ class Director:
 
     def _plan(self) -> list[tuple[float, Event]]:
         options = self.options
-        tenants, concurrent = (WORKERS * CONCURRENCY,) * 2 if options.calm else (TENANTS, CONCURRENT_TENANTS)
+        tenants, concurrent = (WORKERS * CONCURRENCY,) * 2 if options.calm else (options.tenants, CONCURRENT_TENANTS)
         events: list[tuple[float, Event]] = []
         for tenant in range(tenants):
-            ids = range(options.items * tenant // tenants + 1, options.items * (tenant + 1) // tenants + 1)
+            ids = range(options.customers * tenant // tenants + 1, options.customers * (tenant + 1) // tenants + 1)
             events.append(
                 (
-                    max(0, tenant - concurrent + 1) * options.items / tenants * FAULTS_UNTIL,
+                    max(0, tenant - concurrent + 1) * options.customers / tenants * FAULTS_UNTIL,
                     partial(self._come, tenant, ids),
                 )
             )
             self._tenants.add(tenant)
         for number, tenant in enumerate(() if options.calm else LEAVING, 1):
-            ids, at = range(number * options.items + 1, (number + 1) * options.items), number * options.items / 4
+            first = number * options.customers + 1
+            ids, at = range(first, first + LEAVING_CUSTOMERS), number * options.customers / 4
             events += [(at, partial(self._come, tenant, ids)), (at, partial(self._leave, tenant))]
             self._tenants.add(tenant)
         if not options.billing_only:
             for place in range(WORKERS):
-                events.append(((0.25 + place / 20) * options.items, partial(self._deploy, place, 2)))
-                events.append(((0.6 + place / 20) * options.items, partial(self._deploy, place, 1)))
+                events.append(((0.25 + place / 20) * options.customers, partial(self._deploy, place, 2)))
+                events.append(((0.6 + place / 20) * options.customers, partial(self._deploy, place, 1)))
             # Schedule this together with the last deployment, because billing may stall until it happens.
             events.append((events[-1][0], self._hand_back))
         faults = [self._kill] * options.kills + [self._freeze] * options.freezes + [self._cut_off] * options.cuts
         faults += [self._kill_node] * (options.node_kills if self.group else 0)
-        return events + [(self._chance.uniform(0.02, FAULTS_UNTIL) * options.items, fault) for fault in faults]
+        return events + [(self._chance.uniform(0.02, FAULTS_UNTIL) * options.customers, fault) for fault in faults]
 
     def step(self) -> None:
         """Trigger the events that are due, and replace the workers that have exited."""
@@ -111,7 +113,8 @@ class Director:
         for timer in [timer for timer in self._timers if timer[0] <= now]:
             self._timers.remove(timer)
             timer[1]()
-        self._workers.supervise(restart=not self.options.no_restart)
+        self.peak_mib = max(self.peak_mib, *(worker.peak_mib() for worker in self.workers.current))
+        self.workers.supervise(restart=not self.options.no_restart)
         if self._events and self._events[0][0] <= charged:
             self._events = [(at, event) for at, event in self._events if at > charged or not event()]
 
@@ -138,13 +141,15 @@ class Director:
         jobs = self.coordinator.jobs
         with suppress(tenure.Unavailable):
             if {run.id for run in jobs.runs("billing", state="done")} >= set(map(str, self._tenants)):
-                left = list(jobs.runs("billing"))
+                if jobs.find("bill", state="ready", limit=1).runs:
+                    return None
+                left = list(jobs.runs("bill"))
                 if all(run.state == "in_doubt" for run in left):
                     return left
         return None
 
     def close(self) -> None:
-        self._workers.kill_all()
+        self.workers.kill_all()
         if self.coordinator is not None:
             self.coordinator.close()
 
@@ -163,7 +168,7 @@ class Director:
         return True
 
     def _strike(self, fault: str, number: int, spared_s: float) -> Worker | None:
-        if victim := self._workers.strike(number, spared_s):
+        if victim := self.workers.strike(number, spared_s):
             self.happened[fault] += 1
         return victim
 
@@ -194,15 +199,15 @@ class Director:
         return True
 
     def _deploy(self, place: int, release: int) -> bool:
-        self._workers.deploy(place, release)
-        self._deploying = set(self._workers.releases) != {2}
+        self.workers.deploy(place, release)
+        self._deploying = set(self.workers.releases) != {2}
         self.happened["deployments"] += 1
         return True
 
     def _hand_back(self) -> bool:
         """Reassign the runs of release 2 to release 1, as an operator would after the rollback."""
         assert self.coordinator is not None
-        if any(worker.ending for worker in self._workers.current):
+        if any(worker.ending for worker in self.workers.current):
             return False
         jobs = self.coordinator.jobs
         try:

@@ -22,7 +22,7 @@ class Payments(ThreadingTCPServer):
         charged_at: the time of each charge.
         repeats: the number of calls that were deduplicated by their idempotency key.
         last_caller: maps each tenant to the worker that made its latest call.
-        takeovers: pairs of the time of a kill and the time of the next call for one of that worker's tenants.
+        takeovers: pairs of the time of a kill and the time of the first repeat of one of that worker's calls.
         down: while set, calls have no effect and get no response. ``dropped`` lists their tenants.
         limiting: while set, calls get HTTP 429, every other one with ``Retry-After``. ``refused`` lists their tenants.
         hangs_next: a predicate on the tenant. The next new charge that matches hangs until ``hang_ends`` is set, and
@@ -37,6 +37,7 @@ class Payments(ThreadingTCPServer):
         self.latency_s, self.unanswered, self.chance = latency_s, unanswered, random.Random(seed)
         self.charges: Counter[int] = Counter()
         self.receipts: Counter[int] = Counter()
+        self.charges_by_worker: Counter[int] = Counter()
         self.charged_at: list[float] = []
         self.repeats = 0
         self.last_caller: dict[int, int] = {}
@@ -52,6 +53,7 @@ class Payments(ThreadingTCPServer):
         self.hung: list[int] = []
         self._knows_keys = knows_keys
         self._keys: dict[str, int] = {}
+        self._callers: dict[tuple[str, int], int] = {}
         self._number = 0
         self._lock = threading.Lock()
 
@@ -74,15 +76,17 @@ class Payments(ThreadingTCPServer):
 
     def book(self, effect: str, tenant: int, customer: int, worker: int, key: str) -> int:
         with self._lock:
-            before, now = self.last_caller.get(tenant, worker), time.monotonic()
-            if before != worker and (killed_at := self.killed_at.get(before)):
+            before, now = self._callers.get((effect, customer), worker), time.monotonic()
+            if before != worker and (killed_at := self.killed_at.pop(before, None)):
                 self.takeovers.append((killed_at, now))
+            self._callers[effect, customer] = worker
             self.last_caller[tenant], self.called_at[worker] = worker, now
             if self._knows_keys and key in self._keys:
                 self.repeats += 1
                 return self._keys[key]
             if effect == "charge":
                 self.charges[customer] += 1
+                self.charges_by_worker[worker] += 1
                 self.charged_at.append(now)
             else:
                 self.receipts[customer] += 1

@@ -17,7 +17,7 @@ import psycopg
 
 from tests.system.billing.cut_off import Network
 
-# The number of loops that one worker runs concurrently.
+# The number of calls that one worker makes concurrently.
 CONCURRENCY = 4
 # A worker's threads share this many database connections, because the server does not allow one per thread.
 CONNECTIONS = 8
@@ -55,7 +55,7 @@ class Shop:
     lease: int
     database: str = ""
     billing_only: bool = False
-    item_concurrency: int = 1
+    concurrency: int = CONCURRENCY
     call_timeout: float | None = 30
     release: int = 1
     place: int = 0

@@ -3,28 +3,32 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Iterator
 from functools import partial
 
 import tenure
 from tenure.jobs import Run
-from tests.system.billing.shop import CONCURRENCY, Shop
+from tests.system.billing.shop import Shop
 
 
 def work(shop: Shop) -> None:
     coordinator = tenure.connect(shop.connect, wait=False)
     job = partial(
-        tenure.job, coordinator, version=shop.release, lease_time=shop.lease, concurrency=CONCURRENCY, backoff=(0.1, 1)
+        tenure.job,
+        coordinator,
+        version=shop.release,
+        lease_time=shop.lease,
+        concurrency=shop.concurrency,
+        backoff=(0.1, 1),
     )
     key_ttl = 24 * 3600 if shop.keys else 0
 
-    @job(
-        "billing",
-        each=lambda run, after: shop.customers(run.args[0], after),
-        once_per="run",
-        item_concurrency=shop.item_concurrency,
-    )
-    def bill(run: Run, customer: int) -> None:
-        (tenant,) = run.args
+    @job("billing")
+    def billing(run: Run, tenant: int) -> None:
+        bill.submit_many((f"{run.id}:{customer}", tenant, customer) for customer in customers_of(shop, tenant))
+
+    @job("bill")
+    def bill(run: Run, tenant: int, customer: int) -> None:
         charge = run.step("charge", lambda key: shop.post("charge", tenant, customer, key), key_ttl=key_ttl)
         if shop.release == 2:
             run.step("receipt", lambda key: shop.post("receipt", tenant, customer, key), key_ttl=key_ttl)
@@ -33,13 +37,21 @@ def work(shop: Shop) -> None:
     @job("new-tenants", every=1)
     def find_tenants(run: Run) -> None:
         for tenant in shop.sql("SELECT id FROM tenants WHERE NOT submitted"):
-            bill.submit(str(tenant), tenant)
+            billing.submit(str(tenant), tenant)
             shop.sql("UPDATE tenants SET submitted = true WHERE id = %s", tenant)
 
     def writer(name: str) -> tenure.jobs.Job:
         return job(name, every=shop.lease, resources=["totals"])(lambda run: add_one(shop, name))
 
-    tenure.serve(coordinator, bill, find_tenants, *map(writer, () if shop.billing_only else ("aggregate", "backfill")))
+    writers = map(writer, () if shop.billing_only else ("aggregate", "backfill"))
+    tenure.serve(coordinator, billing, bill, find_tenants, *writers)
+
+
+def customers_of(shop: Shop, tenant: int) -> Iterator[int]:
+    after = None
+    while page := shop.customers(tenant, after):
+        yield from page
+        after = page[-1]
 
 
 def add_one(shop: Shop, job: str) -> None:

@@ -7,6 +7,7 @@ import math
 import multiprocessing
 import os
 import random
+import re
 import signal
 import time
 from contextlib import suppress
@@ -36,6 +37,13 @@ class Worker:
     def ending(self) -> bool:
         return self.spared_until == math.inf
 
+    def peak_mib(self) -> int:
+        """Return the most memory that the process has used, or 0 if it has exited."""
+        with suppress(OSError):
+            if found := re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{self.process.pid}/status").read_text()):
+                return int(found[1]) // 1024
+        return 0
+
     def send(self, number: int) -> None:
         assert self.process.pid is not None
         if self.process.exitcode is None:
@@ -51,6 +59,7 @@ class Workers:
         self._forks = multiprocessing.get_context("forkserver")
         self._forks.set_forkserver_preload([shop.program, *BACKENDS])
         self._serials = itertools.count(1)
+        self._places: dict[int, int] = {}
         self.releases = [shop.release] * WORKERS
         self.current = [self._start(place) for place in range(WORKERS)]
 
@@ -58,7 +67,15 @@ class Workers:
         shop = replace(self._shop, release=self.releases[place], place=place, serial=next(self._serials))
         process = self._forks.Process(target=shop.work, args=(str(self._log),))
         process.start()
+        self._places[shop.serial] = place
         return Worker(shop.serial, process)
+
+    def charges(self) -> list[int]:
+        """Return how many charges were made in each place."""
+        charges = [0] * WORKERS
+        for serial, place in self._places.items():
+            charges[place] += self._service.charges_by_worker[serial]
+        return charges
 
     def supervise(self, *, restart: bool = True) -> None:
         """Replace the workers that have exited. Abort the test if one exited unexpectedly."""

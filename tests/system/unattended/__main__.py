@@ -25,7 +25,7 @@ Checks that jobs survive crashes and maintenance without an operator.
 {WORKERS} worker processes bill all customers every "night", which comes every few seconds, and execute a submitted run
 for each order. Charges have idempotency keys. An order also sends a receipt, which has no key. An HTTP service counts
 both. On PostgreSQL, each order is submitted in a transaction, and every fifth is rolled back and must not be charged.
-Every second, a loop with once_per="item" charges the invoices WHERE NOT paid. Outages of the service outlast that
+Every second, a job submits a run for each invoice WHERE NOT paid. Outages of the service outlast that
 interval, and the service counts the charges of each invoice, whatever their keys.
 
 Each round has worker kills, a rolling deployment, a service outage, HTTP 429, hanging calls, and these backend faults:
@@ -63,7 +63,7 @@ def parse() -> argparse.Namespace:
     add("--rate", type=float, default=30, help="maximum orders per second (default 30)")
     add("--night", type=int, default=5, metavar="S", help="the time from one nightly run to the next (default 5)")
     add("--customers", type=int, default=25, help="customers billed each night (default 25)")
-    add("--item-concurrency", type=int, default=4, metavar="N", help="customers billed concurrently (default 4)")
+    add("--concurrency", type=int, default=4, metavar="N", help="concurrent runs of each job in a worker (default 4)")
     add("--timeout", type=float, default=5, metavar="S", help="the timeout of the jobs (default 5)")
     add("--outage", type=float, default=4, metavar="S", help="how long the service or the store is down (default 4)")
     add("--pause", type=float, default=2, metavar="S", help="undisturbed time before each fault (default 2)")
@@ -80,15 +80,13 @@ def parse() -> argparse.Namespace:
             options.rate,
             options.night,
             options.customers,
-            options.item_concurrency,
+            options.concurrency,
             options.timeout,
             options.lease,
         )
         <= 0
     ):
-        parser.error(
-            "--rounds, --rate, --night, --customers, --item-concurrency, --timeout and --lease must be positive"
-        )
+        parser.error("--rounds, --rate, --night, --customers, --concurrency, --timeout and --lease must be positive")
     return options
 
 
@@ -125,7 +123,7 @@ def run(store: str, options: argparse.Namespace, directory: Path) -> bool:
             keys=True,
             lease=options.lease,
             billing_only=servers.loses_writes,
-            item_concurrency=options.item_concurrency,
+            concurrency=options.concurrency,
             timeout_s=options.timeout,
             night_s=options.night,
             customers_per_night=options.customers,

@@ -1,4 +1,4 @@
-"""The application under test: a loop over all customers each "night", one over unpaid invoices, and a run per order."""
+"""The application under test: a run for each customer every "night", for each unpaid invoice, and for each order."""
 
 from __future__ import annotations
 
@@ -40,10 +40,16 @@ class NightlyShop(Shop):
         return range(night * self.customers_per_night, (night + 1) * self.customers_per_night)
 
 
-def declare(coordinator: tenure.Coordinator, shop: NightlyShop) -> tuple[Job, Job, Job]:
+def declare(coordinator: tenure.Coordinator, shop: NightlyShop) -> dict[str, Job]:
     """Return the jobs for nights, orders and invoices. Without ``billing_only``, orders have a step without a key."""
     job = partial(
-        tenure.job, coordinator, version=shop.release, lease_time=shop.lease, backoff=(0.2, 5), timeout=shop.timeout_s
+        tenure.job,
+        coordinator,
+        version=shop.release,
+        lease_time=shop.lease,
+        backoff=(0.2, 5),
+        concurrency=shop.concurrency,
+        timeout=shop.timeout_s,
     )
     key_ttl = timedelta(days=1)
 
@@ -53,23 +59,15 @@ def declare(coordinator: tenure.Coordinator, shop: NightlyShop) -> tuple[Job, Jo
         except TooManyRequests as refusal:
             raise tenure.NotDone(retry_after=refusal.retry_after) from refusal
 
-    def night_of(run: Run) -> int:
+    @job("nights", every=shop.night_s, catch_up="all")
+    def nights(run: Run) -> None:
         assert run.due is not None
-        return shop.night_at(run.due.timestamp())
+        night = shop.night_at(run.due.timestamp())
+        nightly.submit_many((f"{run.id}:{account}", night, account) for account in shop.accounts(night))
 
-    def customers(run: Run, after: int | None) -> list[int]:
-        return [account for account in shop.accounts(night_of(run)) if after is None or account > after]
-
-    @job(
-        "nightly",
-        every=shop.night_s,
-        catch_up="all",
-        each=customers,
-        once_per="run",
-        item_concurrency=shop.item_concurrency,
-    )
-    def nightly(run: Run, account: int) -> None:
-        run.step("charge", partial(post, "charge", night_of(run), account), key_ttl=key_ttl)
+    @job("nightly")
+    def nightly(run: Run, night: int, account: int) -> None:
+        run.step("charge", partial(post, "charge", night, account), key_ttl=key_ttl)
 
     @job("orders")
     def orders(run: Run, order: int) -> None:
@@ -78,14 +76,19 @@ def declare(coordinator: tenure.Coordinator, shop: NightlyShop) -> tuple[Job, Jo
             # Each attempt sends a different key, so the service counts every repetition.
             run.step("receipt", lambda key: post("receipt", ORDERS, order, f"{key}-{run.token}"))
 
-    @job("invoices", every=INVOICES_EVERY_S, each=lambda run, after: shop.invoices.unpaid(after), once_per="item")
+    @job("unpaid", every=INVOICES_EVERY_S)
+    def unpaid(run: Run) -> None:
+        collect.submit_many((invoice, invoice) for invoice in shop.invoices.unpaid())
+
+    @job("invoices")
     def collect(run: Run, invoice: int) -> None:
         run.step("charge", partial(post, "charge", INVOICES, -invoice), key_ttl=key_ttl)
         shop.invoices.mark_paid(invoice)
 
-    return nightly, orders, collect
+    jobs: list[Job] = [nights, nightly, orders, unpaid, collect]
+    return {each.name: each for each in jobs}
 
 
 def work(shop: NightlyShop) -> None:
     coordinator = tenure.connect(shop.connect, wait=False)
-    tenure.serve(coordinator, *declare(coordinator, shop))
+    tenure.serve(coordinator, *declare(coordinator, shop).values())

@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from pathlib import Path
 
 BUSY_TIMEOUT_S = 60
-PAGE = 3
 
 
 @dataclass(frozen=True)
@@ -29,8 +28,8 @@ class Invoices:
     def issued(self) -> list[int]:
         return self._sql("SELECT id FROM invoices")
 
-    def unpaid(self, after: int | None = None) -> list[int]:
-        return self._sql("SELECT id FROM invoices WHERE NOT paid AND id > ? ORDER BY id LIMIT ?", after or 0, PAGE)
+    def unpaid(self) -> list[int]:
+        return self._sql("SELECT id FROM invoices WHERE NOT paid")
 
     def mark_paid(self, invoice: int) -> None:
         self._sql("UPDATE invoices SET paid = true WHERE id = ?", invoice)

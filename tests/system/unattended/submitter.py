@@ -83,7 +83,7 @@ class Submitter:
     def _submit(self) -> None:
         with (
             tenure.connect(self._shop.connect, wait=False) as coordinator,
-            closing(_Checkout(declare(coordinator, self._shop)[1], self._shop.database)) as checkout,
+            closing(_Checkout(declare(coordinator, self._shop)["orders"], self._shop.database)) as checkout,
         ):
             while not self._stopping.wait(1 / self._rate if self.idle else 0):
                 if self.idle:

@@ -22,7 +22,7 @@ from tests.system.unattended.submitter import Submitter
 
 # An outage of the service lasts at least until this many calls have failed.
 DROPPED_CALLS = 10
-# After the first invoice has failed, the outage also lasts for this many intervals of the loop over invoices.
+# After the first invoice has failed, the outage also lasts for this many intervals of the job that finds them.
 OUTAGE_INTERVALS = 3
 INVOICES_PER_FAULT = 5
 JOBS = ("nightly", "orders", "invoices")
