@@ -36,13 +36,23 @@ Customer.objects.update(payment_method="pm_card")
 Invoice.objects.bulk_create(Invoice(customer=each, amount=900) for each in Customer.objects.all())
 """
 TWO_NIGHTS = """
-from shop.jobs import bill
+from shop.jobs import bill, billing
 from tenure.testing import JobDriver
 
-with JobDriver(bill) as driver:
+with JobDriver([billing, bill]) as driver:
     driver.advance(2 * 24 * 3600)
     assert not driver.coordinator.jobs.problems()
 print("unpaid:", Invoice.objects.filter(paid=False).count())
+"""
+OVERLAP = """
+from shop.jobs import bill, billing, coordinator
+from tenure.testing import eventually
+
+billing.run("monday")
+billing.run("tuesday")
+with bill:
+    eventually(lambda: not list(coordinator.jobs.runs()), 90)
+assert Invoice.objects.get().paid
 """
 CHANGES = """
 import django; django.setup()
@@ -61,6 +71,7 @@ def servers_of(project: Path, settings: str, **variables: str) -> Servers:
         "shop/jobs.py": RECIPE["jobs"],
         "prepare.py": PREPARE,
         "first.py": PREPARE + TWO_NIGHTS,
+        "overlap.py": PREPARE + OVERLAP,
         "repeat.py": "import django; django.setup()\nfrom shop.models import Invoice" + TWO_NIGHTS,
         "later.py": CHANGES + TWO_NIGHTS,
     }
@@ -118,6 +129,22 @@ def test_repeat_keeps_the_key_of_a_charge_that_is_listed_before_it_ends(
         assert stripe.charged() == ["cus_0000"]
 
 
+def test_two_nights_at_once_charge_an_invoice_once(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    both_have_looked = threading.Barrier(2)
+
+    def listing(query: dict[str, str]) -> object:
+        found = StripeServer.listing(stripe, query)
+        both_have_looked.wait(60)
+        return found
+
+    with running_stripe() as stripe:
+        monkeypatch.setattr(stripe, "listing", listing)
+        with servers_of(project, "TENURE = {'CONNECT': 'local'}", CUSTOMERS="1", **stripe_variables(stripe)) as servers:
+            servers.run("python overlap.py")
+        assert stripe.requests == ["cus_0000"] * 2
+        assert stripe.charged() == ["cus_0000"]
+
+
 def count_paid(server: DurablePostgres) -> int:
     return len(server.execute("SELECT id FROM shop_invoice WHERE paid"))
 
@@ -158,9 +185,8 @@ def test_three_workers_charge_once_through_kills_and_a_promotion_that_loses_writ
     def worker_that_charges(position: int) -> int:
         customer, invoice = in_order[position]
         eventually(lambda: customer in stripe.requests, 200, "the invoice is being charged")
-        item = jobs.item("billing", invoice)
-        assert item is not None
-        stored = without_loop(JobStorage(coordinator).find("billing", item.id))
+        (run,) = (each for each in jobs.runs("bill") if each.args[0] == invoice)
+        stored = without_loop(JobStorage(coordinator).find("bill", run.id))
         assert stored is not None
         return int(str(stored.execution.node_id).rpartition(":")[2])
 
@@ -185,7 +211,7 @@ def test_three_workers_charge_once_through_kills_and_a_promotion_that_loses_writ
             jobs = coordinator.jobs
             servers.run("python prepare.py")
             in_order = primary.execute(
-                "SELECT stripe_id, i.id FROM shop_invoice i JOIN shop_customer c ON c.id = customer_id ORDER BY i.id"
+                "SELECT stripe_id, i.id FROM shop_invoice i JOIN shop_customer c ON c.id = customer_id ORDER BY c.id"
             )
             monkeypatch.setattr(stripe, "answer", answer_after_kill)
             stripe.declined = {customer for customer, _ in in_order[5::20]}
@@ -213,5 +239,5 @@ def test_three_workers_charge_once_through_kills_and_a_promotion_that_loses_writ
             stripe.declined = set()
             jobs.run_now("billing")
             until(lambda: count_paid(standby) == len(CUSTOMERS), "the new cards are charged")
-            until(lambda: not list(jobs.runs("billing")) and not jobs.problems(), "nothing needs an operator")
+            until(lambda: not list(jobs.runs()) and not jobs.problems(), "nothing needs an operator")
         assert stripe.charged() == CUSTOMERS
