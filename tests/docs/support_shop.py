@@ -20,9 +20,6 @@ from pathlib import Path
 MAIL_SERVER = os.environ["MAIL_SERVER"]
 CUSTOMERS = [f"cus_{number:03}" for number in range(1, int(os.environ["CUSTOMERS"]) + 1)]
 
-def customers(run, after):
-    return [each for each in CUSTOMERS if each > (after or "")][:10]
-
 # Each customer has one order, which has the customer's id.
 def payment_for(order):
     return {"customer": order, "amount": 900, "currency": "usd", "payment_method": "pm_card"}

@@ -47,7 +47,6 @@ PRINTED: dict[str, dict[str, list[str]]] = {
     "jobs/concurrency": {"resources": ["backfill meanwhile: ready", "backfill writes"]},
     "jobs/deploying": {"versions": ["release 1 leaves it ready", "release 1 exports"]},
     "jobs/failed-runs": {"on_error": ["attempt 1 of order-17 failed: the amount must be positive", "failed"]},
-    "jobs/loops": {"tenants": ["report for acme", "report for globex", "report for initech"]},
     "jobs/retries": {"retry_on": ["waiting"]},
     "jobs/submitting": {"submit": ["True", "False", "scheduled"]},
     "jobs/timeouts": {"timeout": ["waiting"]},

@@ -52,7 +52,12 @@ def _other_recipe(source: str, profile: str, expected: str, *only: events.Event,
 
 MUTANTS = {
     "a recipe that does not ask charges after a transfer": _other_recipe(
-        KEYS_ONLY, "recipe-monthly-store", f"{TWICE}, first with a transfer", events.service_outage, events.transfer
+        KEYS_ONLY,
+        "recipe-monthly-store",
+        f"{TWICE}, first with a transfer",
+        events.service_outage,
+        events.transfer,
+        seed=3,
     ),
     "a recipe that does not ask takes a returned payment for a new one": _other_recipe(
         KEYS_ONLY, "recipe-store", "Violation: safety: .* marked paid without money", events.returned_payment
@@ -78,5 +83,7 @@ MUTANTS = {
         "Violation: storage:",
         days=120,
     ),
-    "a skipped time is no problem": _mutant(patched(health, "_skipped", lambda *args: ()), "recipe-store", UNPAID),
+    "a skipped time is no problem": _only_with(
+        patched(health, "_skipped", lambda *args: ()), "mail-store", UNPAID, events.worker_outage
+    ),
 }

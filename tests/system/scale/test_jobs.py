@@ -1,22 +1,21 @@
-"""Jobs with large backlogs, long loops and many workers."""
+"""Jobs with large backlogs, long lists and many workers."""
 
 from __future__ import annotations
 
-import time
 from pathlib import Path
 from typing import Any
+from uuid import UUID
 
 import pytest
 
 import tenure
-from tenure.core.limits import FULL_THRESHOLD
-from tenure.jobs.storage import JobStorage
+from bench.report import print_line
+from tenure.jobs import Run
+from tenure.jobs.storage import JobStorage, queues
 from tenure.runtime.steps import without_loop
-from tenure.testing import FakeCoordinator
 from tests.integrations.test_billing import project, servers_of
-from tests.jobs import test_jobs, test_sweep
 from tests.jobs.admin import test_search
-from tests.jobs.test_sweep import CUSTOMERS, NIGHTS_KEPT, both_identities, nightly
+from tests.jobs.support_jobs import sweep_now
 from tests.jobs.worker import test_harm, test_queue
 from tests.jobs.worker.test_queue import counts, finished, no_polls, targets, waiting
 from tests.support import eventually
@@ -30,10 +29,6 @@ pytestmark = pytest.mark.timeout(7200)
 
 def test_backlog_of_a_hundred_thousand_failing_runs(tmp_path: Path) -> None:
     test_harm.test_failing_backlog_on_an_embedded_group_costs_no_lease_blocks_no_job_and_drains(tmp_path, 100_000)
-
-
-def test_loop_over_a_hundred_thousand_items_needs_constant_memory(request: pytest.FixtureRequest) -> None:
-    test_jobs.test_loop_needs_constant_memory(100_000, request)
 
 
 @pytest.mark.usefixtures("no_polls")
@@ -56,21 +51,34 @@ def test_finding_one_of_a_million_runs() -> None:
     test_search.test_finding_a_run_on_postgresql_reads_a_bounded_number_of_rows(1_000_000)
 
 
-@pytest.mark.parametrize("other", ["done", "failed"])
-def test_frequent_loop_over_a_hundred_tenants_stays_bounded(tenure_fake: FakeCoordinator, other: str) -> None:
-    test_sweep.test_frequent_loop_stays_bounded_beside_another_loop_that_is_kept(tenure_fake, other, 100, 330)
-
-
-@both_identities
-def test_nightly_loop_fits_a_raft_group(tenure_local: tenure.Coordinator, once_per: str) -> None:
+def test_list_that_does_not_fit_a_raft_group_at_once_is_finished(tenure_local: tenure.Coordinator) -> None:
+    """With ``-s``, this prints the figures of docs/capacity.md."""
+    invoices = 160_000
+    night = "2027-01-01T02:00:00Z"
+    billed: list[UUID] = []
     storage = JobStorage(tenure_local)
-    with nightly(tenure_local, once_per, CUSTOMERS) as job:
-        job.submit(id := "2027-01-01T02:00:00Z")
-        # Reading the run every few milliseconds would slow the loop down.
-        while not getattr(without_loop(storage.find(job.name, id)), "finished", False):
-            time.sleep(1)
-    assert tenure_local.jobs.run(job.name, id).items == CUSTOMERS
-    assert NIGHTS_KEPT * without_loop(storage.capacity_used()) < FULL_THRESHOLD
+
+    @tenure.job(tenure_local, "bill", concurrency=16)
+    def bill(run: Run, pk: UUID) -> None:
+        billed.append(pk)
+
+    @tenure.job(tenure_local, "billing")
+    def billing(run: Run) -> None:
+        bill.submit_many((f"{run.id}:{UUID(int=number)}", UUID(int=number)) for number in range(invoices))
+
+    def count_open() -> int:
+        return sum(size.records for size in without_loop(storage.queue_sizes(queues.OPEN)).values())
+
+    refused = billing.run(night)
+    assert refused.state == "waiting"
+    print_line(f"{count_open()} open runs fit: {refused.error}")
+    share = without_loop(storage.capacity_used())
+    with bill, billing:
+        eventually(lambda: len(billed) >= invoices and not count_open(), 3600, "all runs have finished")
+    assert len(set(billed)) == len(billed)
+    sweep_now(bill)
+    print_line(f"{invoices * share / without_loop(storage.capacity_used()):.0f} finished runs would take as much")
+    print_line(f"the parent was refused {len(tenure_local.jobs.run('billing', night).failures)} times")
 
 
 def test_5000_customers_are_billed_once_despite_kill_and_rate_limit(project: Path) -> None:
@@ -95,9 +103,9 @@ def test_5000_customers_are_billed_once_despite_kill_and_rate_limit(project: Pat
             stripe.rate_limit = 0
             eventually(lambda: "RateLimitError" in servers.log(), 60, "a call is refused")
             stripe.rate_limit = 100
-            eventually(lambda: len(stripe.payments) >= 2000, 400, "the loop continues")
+            eventually(lambda: len(stripe.payments) >= 2000, 400, "billing continues")
             first.kill()
             servers.start("python manage.py tenure work")
             eventually(lambda: len(stripe.payments) >= 5000, 1200, "everybody is charged")
-            eventually(lambda: not list(jobs.runs("billing")), 60, "all runs have finished")
+            eventually(lambda: not list(jobs.runs()), 60, "all runs have finished")
         assert stripe.charged() == [f"cus_{number:04}" for number in range(5000)]
