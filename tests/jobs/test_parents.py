@@ -10,10 +10,8 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure.cluster.client import rows
 from tenure.jobs import Job, Run, submission, sweep
 from tenure.jobs.attempt import invocation
-from tenure.jobs.storage import capacity
 from tenure.testing import FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import DAY, states, stored, stored_keys, sweep_now
 from tests.jobs.support_lost_writes import Backup
@@ -228,25 +226,3 @@ def test_parent_returns_to_the_queue_at_a_shutdown(
         eventually(lambda: count_mails(tenure_fake), 30)
     run = stored(tenure_fake)
     assert (run.state, run.work.attempts, run.failures) == ("ready", 0, [])
-
-
-# A full Raft group.
-
-
-@pytest.mark.full
-def test_list_that_does_not_fit_at_once_is_finished_without_an_operator(
-    tenure_fake: FakeCoordinator, mail: Job, sent: list[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(rows, "RECORDS_MAX_BYTES", 300_000)
-    monkeypatch.setattr(capacity, "CHECK_BYTES", 1)
-    monkeypatch.setattr(sweep, "DETAILS_KEPT", 1)
-    monkeypatch.setattr(sweep, "SWEEPS_PER_RETENTION", DAY)
-    parent = tenure.job(tenure_fake, "job", max_attempts=2, backoff=(10, 10))(
-        lambda run: mail.submit_many(entries(300))
-    )
-    parent.submit("a")
-    work(parent, mail, seconds=200)
-    assert sorted(map(int, sent)) == list(range(300))
-    run = stored(tenure_fake)
-    assert run.state == "done"
-    assert len(run.failures) > 2

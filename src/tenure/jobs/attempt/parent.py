@@ -13,7 +13,7 @@ a child's work, for three reasons:
 from __future__ import annotations
 
 from tenure.jobs.attempt.invocation import Invocation, current_invocation
-from tenure.jobs.model import incidents, states
+from tenure.jobs.model import incidents
 from tenure.jobs.model.records import StoredRun
 from tenure.jobs.storage import JobStorage
 
@@ -41,9 +41,3 @@ async def check_may_continue(storage: JobStorage) -> None:
     if (parent := _parent(storage)) is not None:
         await parent.claim.is_current(storage)
         await parent.check_may_continue(storage)
-
-
-def note_progress(storage: JobStorage) -> None:
-    """Give the parent its attempts again, because it has added runs before the backend stopped it."""
-    if (parent := _parent(storage)) is not None:
-        states.progressed(parent.run)
