@@ -34,7 +34,7 @@ def job_views(coordinator: tenure.Coordinator) -> list[JobView]:
 def job_details(coordinator: tenure.Coordinator) -> Any:
     """Return the dashboard's details for the only registered job."""
     (job,) = job_views(coordinator)
-    return details(job, JobStorage(coordinator).now(), None, {})
+    return details(job, JobStorage(coordinator).now(), None)
 
 
 def test_run_is_shown_as_retrying_from_its_first_failure(tenure_fake: FakeCoordinator) -> None:
@@ -75,7 +75,7 @@ def test_response_size_does_not_grow_with_open_runs() -> None:
     def size(count: int) -> int:
         runs = [StoredRun(f"{number:06}", "instance", 0.0, 1) for number in range(count)]
         jobs = summarize([JobStatus(Registration("job", "job"), open=runs)], 100.0, ROWS_MAX)
-        return len(json.dumps([overview(jobs, 100.0, "", "all"), details(jobs[0], 100.0, None, {}), gauges(jobs)]))
+        return len(json.dumps([overview(jobs, 100.0, "", "all"), details(jobs[0], 100.0, None), gauges(jobs)]))
 
     assert size(9000) == size(1000)
 
