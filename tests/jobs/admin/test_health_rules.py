@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from tenure.jobs.admin.health import BACKLOG_MAX_S, findings
-from tenure.jobs.admin.status import JobStatus
+from tenure.jobs.admin.status import RECORDS_READ, JobStatus
 from tenure.jobs.model.records import (
     Control,
     Cursor,
@@ -68,6 +68,10 @@ def due_again(age: float, **work: Any) -> StoredRun:
     return child(age, state="waiting", wake_at=NOW - age, work=Work(**work))
 
 
+def failed_once(count: int) -> list[StoredRun]:
+    return [due_again(9000, attempts=1, failing_since=NOW - 9000)] * count
+
+
 def schedule(due: float, *runs: StoredRun, about: Registration = SCHEDULE, **facts: Any) -> JobStatus:
     return job(*runs, about=about, cursor=Cursor(ago_ms(max(due, 0) + 10), ago_ms(due)), **facts)
 
@@ -109,10 +113,8 @@ CASES: dict[str, tuple[JobStatus, dict[str, str]]] = {
     "children that take a day": (job(child(BACKLOG_MAX_S), running(1)), {}),
     "children that take longer": (job(child(BACKLOG_MAX_S + 1), running(1)), {"overdue": "Add workers"}),
     "children that may take longer": (job(child(90_000), running(1), about=replace(JOB, late_after=90_000)), {}),
-    "child that failed once": (
-        job(due_again(9000, attempts=1, failing_since=NOW - 9000), history=finished(1, None)),
-        {},
-    ),
+    "a few children that failed once": (job(*failed_once(RECORDS_READ - 1), history=finished(1, None)), {}),
+    "many that failed once": (job(*failed_once(RECORDS_READ), history=finished(1, None)), {"retrying": "100 runs"}),
     "child that found no slot": (job(due_again(9000, no_slot_since=NOW - 9000), history=finished(1, None)), {}),
     "children that find no slot": (job(due_again(9000, no_slot_since=NOW - 9000), running(1)), {"overdue": "Limit"}),
     "child that keeps failing alone": (
