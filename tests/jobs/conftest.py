@@ -7,6 +7,7 @@ from uuid import uuid4
 import pytest
 
 import tenure
+from tenure.testing import FakeCoordinator
 from tests.contract.support_backend import plain
 from tests.jobs.support_timeouts import Timeouts
 
@@ -22,3 +23,12 @@ def coordinator(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tenu
 @pytest.fixture
 def timeouts(monkeypatch: pytest.MonkeyPatch) -> Timeouts:
     return Timeouts(monkeypatch)
+
+
+@pytest.fixture(params=["limited", "unlimited"])
+def fake(
+    request: pytest.FixtureRequest, tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
+) -> FakeCoordinator:
+    """Provide a coordinator with limited storage, like a Raft group, and one that keeps whole records like a store."""
+    monkeypatch.setattr(type(tenure_fake._backend), "limits_records", request.param == "limited")
+    return tenure_fake

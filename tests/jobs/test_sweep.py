@@ -22,13 +22,6 @@ RETENTION = 1000
 EXPIRED = RETENTION + 2
 
 
-@pytest.fixture(params=["limited", "unlimited"])
-def fake(request: pytest.FixtureRequest, tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch) -> Any:
-    """Provide a coordinator with limited storage, like a Raft group, and one that keeps whole records like a store."""
-    monkeypatch.setattr(type(tenure_fake._backend), "limits_records", request.param == "limited")
-    return tenure_fake
-
-
 def kept_counts(coordinator: tenure.Coordinator) -> dict[str, int]:
     sizes = without_loop(JobStorage(coordinator).queue_sizes("kept/job/"))
     return {queue.split("/")[2]: size.records for queue, size in sizes.items() if size.records}

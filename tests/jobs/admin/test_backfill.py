@@ -17,7 +17,6 @@ from tenure.runtime.steps import without_loop
 from tenure.testing import FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import Service, sweep_now
 from tests.jobs.support_schedules import Timeline, periodic, problem_ids
-from tests.jobs.test_sweep import fake as fake
 from tests.support.losses import declare_restore
 
 pytestmark = pytest.mark.quick

@@ -6,6 +6,7 @@ import logging
 from collections import Counter
 from collections.abc import Callable
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -15,6 +16,7 @@ from tenure.jobs.admin.status import RECORDS_READ, read_status
 from tenure.jobs.model.logs import FAILURES_LOGGED_MAX
 from tenure.jobs.model.records import LATE_AFTER_S
 from tenure.jobs.storage import JobStorage
+from tenure.jobs.storage.access import BackendAccess
 from tenure.runtime.steps import without_loop
 from tenure.testing import FakeCoordinator, JobDriver
 from tenure.web.jobs import summarize
@@ -90,3 +92,13 @@ def test_outage_is_logged_for_only_a_few_runs(
     assert [each.levelno > logging.DEBUG for each in logged] == [True] * FAILURES_LOGGED_MAX + [False] * excess
     assert logged[0].exc_info
     assert ("job.log_limited name=bill" in caplog.text) == bool(excess)
+
+
+def test_driver_needs_only_a_few_requests_for_each_failing_child(tenure_fake: FakeCoordinator) -> None:
+    with (
+        night(tenure_fake, 300, lambda run: 1 / 0, max_attempts=1) as driver,
+        mock.patch.object(BackendAccess, "_call", autospec=True, side_effect=BackendAccess._call) as requests,
+    ):
+        driver.run("monday")
+    assert [run.state for run in tenure_fake.jobs.runs("bill")] == ["failed"] * 300
+    assert 300 < requests.call_count < 300 * 10

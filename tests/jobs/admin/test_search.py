@@ -17,7 +17,6 @@ from tenure.jobs.storage import JobStorage
 from tenure.runtime.steps import without_loop
 from tenure.testing import FakeCoordinator
 from tests.jobs.support_jobs import QUICK, stored, sweep_now
-from tests.jobs.test_sweep import fake as fake
 from tests.stores.support_servers import Postgres
 from tests.support import eventually
 
@@ -131,11 +130,11 @@ def survey(coordinator: tenure.Coordinator, prefix: str, after: str | None = Non
 
 
 @pytest.mark.shows("L13")
-def test_survey_lists_and_counts_more_runs_than_a_search_reads(coordinator: tenure.Coordinator) -> None:
+def test_survey_lists_and_counts_more_runs_than_a_search_reads(tenure_local: tenure.Coordinator) -> None:
     wanted = [f"mon:{number:04}" for number in range(search.SCAN_MAX + 100)]
-    tenure.job(coordinator, "job")(print).submit_many((id,) for id in ["mo", *wanted, "tue:1"])
-    first = survey(coordinator, "mon")
-    second = survey(coordinator, "mon", first.page.next)
+    tenure.job(tenure_local, "job")(print).submit_many((id,) for id in ["mo", *wanted, "tue:1"])
+    first = survey(tenure_local, "mon")
+    second = survey(tenure_local, "mon", first.page.next)
     assert first.counts == second.counts == {"ready": len(wanted)}
     assert ([run.id for run in first.page.runs + second.page.runs], second.page.next) == (wanted, None)
 
