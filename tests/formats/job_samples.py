@@ -61,7 +61,7 @@ RUN = r.StoredRun(
         no_slot_since=5.5,
         checked_until=3.5,
     ),
-    execution=r.Execution(2.5, 7.5, "host:1", 7, has_hung=True),
+    execution=r.Execution(2.5, 7.5, "host:1", 7, has_hung=True, ahead=True),
     first_revision=3,
     trimmed=True,
     job="billing",

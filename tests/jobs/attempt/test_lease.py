@@ -74,7 +74,7 @@ def test_new_idempotency_key_is_unchanged(tenure_local: tenure.Coordinator) -> N
     job.run("again")
     tenure_local.jobs.resolve("billing", "again", done=False, new_key=True)
     job.run("again")
-    assert keys == ["333cc043-8447-53c2-95f2-1e30cd904e53", "815f52ec-5684-5182-9596-30a297299600"]
+    assert keys == ["333cc043-8447-53c2-95f2-1e30cd904e53", "4dbd1285-2d86-51e9-b078-d7e43ed62c0a"]
 
 
 def test_id_of_a_scheduled_run_is_unchanged(tenure_fake: FakeCoordinator) -> None:

@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator
+from typing import Any
 
 import pytest
 
 import tenure
 from tenure.jobs import Run
+from tenure.jobs.attempt.claim import Claim
 from tenure.jobs.decorators import definition_of
 from tenure.jobs.execution import slots
+from tenure.jobs.worker import taker
 from tenure.jobs.worker.taker import Feed
 from tenure.testing import eventually
 from tests.jobs.support_jobs import states
+from tests.stores.support_postgresql import DurablePostgres
 
 pytestmark = pytest.mark.quick
 
@@ -71,9 +75,10 @@ def test_run_that_was_claimed_ahead_obeys_a_pause_and_loses_no_attempt(blocked: 
 def test_run_that_was_claimed_behind_a_slow_one_goes_to_another_worker(monkeypatch: pytest.MonkeyPatch) -> None:
     claimed, real = threading.Event(), slots.Slot.wait
 
-    async def wait(slot: slots.Slot) -> bool:
-        claimed.set()
-        return await real(slot)
+    async def wait(slot: slots.Slot, *args: Any) -> bool:
+        if not slot.granted:
+            claimed.set()
+        return await real(slot, *args)
 
     monkeypatch.setattr(Feed, "ahead", lambda self, now: 0 if claimed.is_set() else 2)
     monkeypatch.setattr(slots.Slot, "wait", wait)
@@ -90,3 +95,38 @@ def test_run_that_was_claimed_behind_a_slow_one_goes_to_another_worker(monkeypat
             finally:
                 slow.go.set()
     assert (slow.started, other.started) == ([("a", 1)], [("b", 1)])
+
+
+def test_run_whose_claim_was_not_confirmed_loses_no_attempt(blocked: Blocked, monkeypatch: pytest.MonkeyPatch) -> None:
+    begin = Claim.begin
+
+    async def lose_the_response(claim: Claim, *, ahead: bool) -> None:
+        monkeypatch.setattr(Claim, "begin", begin)
+        await begin(claim, ahead=True)
+        raise tenure.Indeterminate("no answer")
+
+    monkeypatch.setattr(Claim, "begin", lose_the_response)
+    blocked.go.set()
+    blocked.until()
+    assert blocked.started == [("a", 1), ("b", 1), ("c", 1)]
+
+
+@pytest.mark.full
+def test_empty_run_from_a_backlog_costs_at_most_a_fifth_of_a_commit(monkeypatch: pytest.MonkeyPatch) -> None:
+    # These two decide whether the runs count as short, which must not depend on how busy the machine is.
+    monkeypatch.setattr(taker, "AHEAD_S", 60.0)
+    monkeypatch.setattr(slots, "AHEAD_WAIT_S", 60.0)
+    runs, ran = 1000, list[str]()
+    with DurablePostgres().running() as server, tenure.connect(server.url) as coordinator:
+
+        def writing_transactions() -> int:
+            return int(server.execute("SELECT txid_snapshot_xmax(txid_current_snapshot())")[0][0])
+
+        job = tenure.job(coordinator, "job")(lambda run: ran.append(run.id))
+        job.submit_many((id,) for id in range(runs))
+        before = writing_transactions()
+        with job:
+            eventually(lambda: len(ran) >= runs, 60)
+        commits = writing_transactions() - before
+        assert (len(ran), states(coordinator)) == (runs, {})
+    assert 0 < commits <= 0.2 * runs

@@ -53,7 +53,6 @@ abandoned       -            -            ready/2      -            ready/2     
 resolved        -            -            -            ready/2      ready/0      ready/0      -     -
 retried         ready/0      ready/0      ready/0      ready/0      ready/0      ready/0      -     -
 gave_up         -            -            cancelled/0  -            cancelled/0  -            -     -
-released        -            cancelled/0  cancelled/0  -            cancelled/0  -            -     -
 worker_lost     -            -            ready/1      -            in_doubt/1   -            -     -
 held_back       waiting/2    waiting/2    -            waiting/2    in_doubt/2   -            -     -
 cancelled       cancelled/0  cancelled/0  cancelled/0  cancelled/0  cancelled/0  cancelled/0  -     -

@@ -46,11 +46,12 @@ FREEZE_MAX_S = 25.0
 # An outage of the service spans several scheduled runs.
 OUTAGE_S = 25.0
 EVENTS_MAX = 120_000
-# These limits are lowered from their production values so that a short simulation reaches them.
+# These limits differ from their production values so that a short simulation reaches them.
 REDUCED_LIMITS = {
     "sweep.DETAILS_KEPT": 2,
     "sweep.HISTORY_LENGTH": 3,
     "submission.ENTRIES_PER_BATCH": 3,
+    "worker.taker.AHEAD_S": 2.0,
     "admin.health.NO_WORKER_S": 0.0,
 }
 

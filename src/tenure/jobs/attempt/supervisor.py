@@ -56,11 +56,18 @@ async def wait_for(event: asyncio.Event, seconds: float) -> None:
 class _Started:
     """A call that was passed to a runner. ``returned`` is set, on the I/O thread, once the runner is free again."""
 
-    def __init__(self, claim: Claim, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    def __init__(
+        self, claim: Claim, work: Callable[[], Coroutine[Any, Any, None]], then: Callable[[], object] = lambda: None
+    ) -> None:
         self.returned = False
         self.changed = claim.changed
         post = claim.storage.backend.loop.post
-        self.call = UserCall(work, lambda: post(self._note))
+
+        def returned() -> None:
+            post(self._note)
+            then()
+
+        self.call = UserCall(work, returned)
 
     def _note(self) -> None:
         self.returned = True
@@ -81,31 +88,58 @@ class CallSupervisor:
         self._writes = claim.writes
         self._checked_at = self._clock()
         self._unsuccessful: list[Invocation] = []
+        self._pending: tuple[Invocation, _Started, UserCall | None] | None = None
 
     def close(self) -> None:
-        """Let go of the exceptions of the attempt's calls."""
+        """Let go of the exceptions of the attempt's calls, and withdraw one whose outcome was never awaited."""
+        if self._pending is not None:
+            invocation, _, call = self._pending
+            invocation.withdraw(lambda: ClaimLost("its attempt was interrupted"))
+            if call is not None:
+                self.runner.cancel(call, lambda: False)
         while self._unsuccessful:
             discard(self._unsuccessful.pop().outcome)
 
-    async def call(
-        self, work: Work, body: Body, kind: CallKind = "attempt", timeout: float | None = None
-    ) -> EndAttempt | None:
-        """Make one call and return its outcome. ``timeout`` is used only if the job has none.
+    def start(
+        self,
+        work: Work,
+        body: Body,
+        kind: CallKind = "attempt",
+        timeout: float | None = None,
+        succeeded: Callable[[], object] = lambda: None,
+    ) -> None:
+        """Start a call, whose ``outcome`` must then be awaited. Only this method may be called on another thread.
 
-        Raises ClaimLost, CoordinationError, or Crashed if user code raised an exception such as KeyboardInterrupt.
+        ``timeout`` is used only if the job has none. ``succeeded`` is called by the runner, once that is free again.
         """
-        invocation = Invocation(
-            self.claim, work, body, self.claim.job.options.timeout or timeout, self.runner.clock, kind
-        )
-        started = _Started(self.claim, invocation.perform)
-        call = started.call
-        invocation.stack = call.stack
+        claim = self.claim
+        claim.has_started = True
+        invocation = Invocation(claim, work, body, claim.job.options.timeout or timeout, self.runner.clock, kind)
+
+        def report_success() -> None:
+            if invocation.finished and invocation.outcome is None:
+                succeeded()
+
+        started = _Started(claim, invocation.perform, report_success)
+        invocation.stack = started.call.stack
         self._unsuccessful.append(invocation)
+        self._pending = invocation, started, started.call
         try:
-            self.runner.start(call)
+            self.runner.start(started.call)
         except RuntimeError as error:
             # Failing the attempt makes the lack of threads visible, and retries it after a backoff.
             invocation.finish(invocation.failure(error))
+            self._pending = invocation, started, None
+
+    async def outcome(self) -> EndAttempt | None:
+        """Wait for the call that was started, and return why it ended early, if it did.
+
+        Raises ClaimLost, CoordinationError, or Crashed if user code raised an exception such as KeyboardInterrupt.
+        """
+        assert self._pending is not None
+        invocation, started, call = self._pending
+        self._pending = None
+        if call is None:
             await self._on_runner(invocation.tell_observers, UNWIND_S)
         else:
             await self._supervise(invocation, started, call)
@@ -215,8 +249,9 @@ class CallSupervisor:
     async def _call_on_error(self, work: Work, exception: BaseException) -> None:
         job = self.claim.job
         run = self.claim.run
+        self.start(work, error_handler(exception), "on_error", ON_ERROR_TIMEOUT_S)
         with contextlib.suppress(ClaimLost):
-            if (failed := await self.call(work, error_handler(exception), "on_error", ON_ERROR_TIMEOUT_S)) is not None:
+            if (failed := await self.outcome()) is not None:
                 log.log(
                     limited(logging.ERROR, job.io.shared.failures_logged.add(run, "on_error", failed.cause)),
                     "job.on_error_failed name=%s id=%s error=%s", job.name, run.id, failed,

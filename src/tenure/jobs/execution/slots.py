@@ -1,13 +1,15 @@
-"""The slots that limit how many runs of a job one worker executes at once. Only used on the I/O thread.
+"""The slots that limit how many runs of a job one worker executes at once.
 
 While runs are short, a worker hands out more slots than ``concurrency``. Their runs are claimed but do not start until
-an earlier slot is free, so that the job's threads need not wait for the claims.
+an earlier slot is free. The thread that frees it starts the next run without waiting for the I/O thread, so many runs
+end close together, and their writes share a batch.
 """
 
 from __future__ import annotations
 
 import asyncio
 import itertools
+import threading
 from collections.abc import Callable
 from typing import Final
 
@@ -18,35 +20,77 @@ AHEAD_WAIT_S: Final = 0.25
 
 
 class Slot:
-    """A place in the line. ``granted`` says that it is among the first ``concurrency``."""
+    """A place in the line, created on the I/O thread. ``granted`` says that it is among the first ``concurrency``."""
 
     def __init__(self, slots: Slots) -> None:
         self._slots = slots
-        self.granted = len(slots.line) < slots.concurrency
-        self.changed = asyncio.Event()
-        slots.line[self] = None
+        self._changed = asyncio.Event()
+        self._begin: Callable[[], object] | None = None
+        with slots.lock:
+            self.granted = len(slots.line) < slots.concurrency
+            slots.line[self] = None
 
-    async def wait(self) -> bool:
-        """Return whether the slot is granted within ``AHEAD_WAIT_S``."""
-        if not self.granted:
-            await wait_for(self.changed, AHEAD_WAIT_S)
-        return self.granted
+    async def wait(self, begin: Callable[[], object] = lambda: None) -> bool:
+        """Return whether the slot is granted within ``AHEAD_WAIT_S``. If so, the granting thread calls ``begin``.
+
+        That call holds the lock, so it has either returned or will never be made by the time that this method ends.
+        """
+        with self._slots.lock:
+            if self.granted:
+                begin()
+                return True
+            self._begin = begin
+        try:
+            await wait_for(self._changed, AHEAD_WAIT_S)
+        finally:
+            with self._slots.lock:
+                has_begun = self._begin is None
+                self._begin = None
+        return has_begun
 
     def free(self) -> None:
-        """Leave the line. This is idempotent."""
+        """Leave the line. This is idempotent and thread-safe."""
         slots = self._slots
-        if self in slots.line:
+        with slots.lock:
+            if self not in slots.line:
+                return
             del slots.line[self]
-            for last in itertools.islice(slots.line, slots.concurrency - 1, slots.concurrency):
-                last.granted = True
-                last.changed.set()
-            slots.freed()
+            slots.report_soon()
+            last = next(itertools.islice(slots.line, slots.concurrency - 1, None), None)
+            if last is not None:
+                last._grant()
+
+    def _grant(self) -> None:
+        self.granted = True
+        begin, self._begin = self._begin, None
+        if begin is not None:
+            self._slots.post(self._changed.set)
+            begin()
 
 
 class Slots:
-    """The slots of one job, in the order in which they were taken. ``freed`` is called when one leaves the line."""
+    """The slots of one job, in the order in which they were taken.
 
-    def __init__(self, concurrency: int, freed: Callable[[], object]) -> None:
+    Args:
+        post: schedules a call on the I/O thread.
+        freed: called there after one or more slots have left the line.
+    """
+
+    def __init__(
+        self, concurrency: int, post: Callable[[Callable[[], None]], object], freed: Callable[[], object]
+    ) -> None:
         self.concurrency = concurrency
-        self.freed = freed
+        self.post = post
+        self.lock = threading.RLock()
         self.line: dict[Slot, None] = {}
+        self._freed = freed
+        self._will_report = False
+
+    def report_soon(self) -> None:
+        if not self._will_report:
+            self._will_report = True
+            self.post(self._report)
+
+    def _report(self) -> None:
+        self._will_report = False
+        self._freed()

@@ -90,7 +90,10 @@ class Rescuer:
             if claim.worker.is_executing(claim.key):
                 return False
             with contextlib.suppress(VersionConflictError):
-                if run.owner == claim.owner:
+                if run.owner == claim.owner and run.execution.ahead and not claim.has_started:
+                    states.never_started(run)
+                    await self._storage.apply(run, states.handed_back(run))
+                elif run.owner == claim.owner:
                     await self._storage.apply(run, states.abandoned(run))
                 elif run.revision == claim.run.revision and not claim.token:
                     # The claiming write may still be in flight. Changing the run's version makes it fail.
