@@ -23,6 +23,8 @@ BATCH_MAX_BYTES: Final = 1 << 20
 # least ``BUSY_ROUND_TRIPS`` round trips.
 BUSY_S: Final = 0.25
 BUSY_ROUND_TRIPS: Final = 6
+# Unless a call hangs, the writes of runs use an additional connection only once this many requests are waiting.
+PARALLEL_BATCH_MIN: Final = BATCH_MAX_REQUESTS // 2
 # A second connection helps if the first one hangs. If the second one hangs too, more would only add load to a store
 # that is already struggling.
 STALLED_CALLS: Final = 2
@@ -118,12 +120,15 @@ class Sender:
         queue = self._urgent if owner.urgent else self._ordinary
         for pending in batch:
             queue.insert(_retry_position(queue) if owner.retrying else len(queue), pending)
-        first = batch[0].request
-        if self._batches and not self._in_flight and isinstance(first, Swap) and first.new and first.new.position:
-            # Let the last write of one run share its call with the claim of the next.
+        if self._prefers_batch(batch[0].request):
+            # Let the writes of runs that end or begin together share a call.
             self._loop.post(self._pump)
         else:
             self._pump()
+
+    def _prefers_batch(self, request: StoreRequest) -> bool:
+        """Return whether this is the write of a run, for which fewer commits matter more than one round trip."""
+        return self._batches and isinstance(request, Swap) and bool(request.new and request.new.position)
 
     def finished(self, batch: list[PendingRequest], answers: list[Any]) -> None:
         """Deliver the responses to their tasks. The requests that those tasks make next are batched together."""
@@ -154,13 +159,14 @@ class Sender:
             while queue:
                 if queue[0].dropped:
                     queue.popleft()
-                elif self._may_start(queue[0].owner):
+                elif self._may_start(queue):
                     self._start(queue, idle)
                     idle = True
                 else:
                     break
 
-    def _may_start(self, owner: RequestOwner) -> bool:
+    def _may_start(self, queue: deque[PendingRequest]) -> bool:
+        owner = queue[0].owner
         in_flight = self._in_flight
         if not in_flight:
             return True
@@ -171,7 +177,10 @@ class Sender:
         busy_s = max(BUSY_S, BUSY_ROUND_TRIPS * self.round_trip_s)
         if not owner.urgent and len(in_flight) >= STALLED_CALLS and self._answered_at < self._loop.clock() - busy_s:
             return False
-        at = self._busy_since + (min(busy_s, owner.stuck_after_s) if owner.urgent else busy_s)
+        since = self._busy_since
+        if self._prefers_batch(queue[0].request) and len(queue) < PARALLEL_BATCH_MIN:
+            since = min(pending.sent_at for pending in in_flight)
+        at = since + (min(busy_s, owner.stuck_after_s) if owner.urgent else busy_s)
         if (wait_s := at - self._loop.clock()) <= 0:
             return True
         if self._timer is None or at < self._timer[0]:

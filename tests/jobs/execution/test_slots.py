@@ -13,8 +13,6 @@ from tenure.jobs import Run
 from tenure.jobs.attempt.claim import Claim
 from tenure.jobs.decorators import definition_of
 from tenure.jobs.execution import slots
-from tenure.jobs.worker import taker
-from tenure.jobs.worker.taker import Feed
 from tenure.testing import eventually
 from tests.jobs.support_jobs import states
 from tests.stores.support_postgresql import DurablePostgres
@@ -39,7 +37,7 @@ class Blocked:
 
 @pytest.fixture
 def blocked(monkeypatch: pytest.MonkeyPatch) -> Iterator[Blocked]:
-    monkeypatch.setattr(Feed, "ahead", lambda self, now: 2)
+    monkeypatch.setattr(slots.Slots, "ahead", lambda self: 2)
     monkeypatch.setattr(slots, "AHEAD_WAIT_S", 60.0)
     with tenure.local() as coordinator:
         found = Blocked(coordinator)
@@ -80,7 +78,7 @@ def test_run_that_was_claimed_behind_a_slow_one_goes_to_another_worker(monkeypat
             claimed.set()
         return await real(slot, *args)
 
-    monkeypatch.setattr(Feed, "ahead", lambda self, now: 0 if claimed.is_set() else 2)
+    monkeypatch.setattr(slots.Slots, "ahead", lambda self: 0 if claimed.is_set() else 2)
     monkeypatch.setattr(slots.Slot, "wait", wait)
     with tenure.local() as coordinator:
         slow, other = Blocked(coordinator), Blocked(coordinator)
@@ -113,20 +111,19 @@ def test_run_whose_claim_was_not_confirmed_loses_no_attempt(blocked: Blocked, mo
 
 @pytest.mark.full
 def test_empty_run_from_a_backlog_costs_at_most_a_fifth_of_a_commit(monkeypatch: pytest.MonkeyPatch) -> None:
-    # These two decide whether the runs count as short, which must not depend on how busy the machine is.
-    monkeypatch.setattr(taker, "AHEAD_S", 60.0)
-    monkeypatch.setattr(slots, "AHEAD_WAIT_S", 60.0)
+    # These decide whether the runs count as short, which must not depend on how busy the machine is.
+    for name in ("SHORT_S", "RECENT_S", "AHEAD_WAIT_S"):
+        monkeypatch.setattr(slots, name, 60.0)
     runs, ran = 1000, list[str]()
     with DurablePostgres().running() as server, tenure.connect(server.url) as coordinator:
-
-        def writing_transactions() -> int:
-            return int(server.execute("SELECT txid_snapshot_xmax(txid_current_snapshot())")[0][0])
-
         job = tenure.job(coordinator, "job")(lambda run: ran.append(run.id))
         job.submit_many((id,) for id in range(runs))
-        before = writing_transactions()
+        # A logical slot lists every transaction that has written anything.
+        server.execute("SELECT pg_create_logical_replication_slot('commits', 'test_decoding')")
         with job:
             eventually(lambda: len(ran) >= runs, 60)
-        commits = writing_transactions() - before
+        ((commits,),) = server.execute(
+            "SELECT count(*) FROM pg_logical_slot_get_changes('commits', NULL, NULL) WHERE data ^@ 'COMMIT'"
+        )
         assert (len(ran), states(coordinator)) == (runs, {})
     assert 0 < commits <= 0.2 * runs

@@ -22,7 +22,7 @@ from tenure.jobs.decorators import definition_of
 from tenure.jobs.execution import slots
 from tenure.jobs.storage import JobStorage
 from tenure.jobs.storage.access import BackendAccess
-from tenure.jobs.worker import dispatcher, ring, taker
+from tenure.jobs.worker import dispatcher, ring
 from tenure.jobs.worker.cleaner import Cleaner
 from tenure.jobs.worker.rescuer import Rescuer
 from tenure.jobs.worker.taker import Taker
@@ -158,7 +158,7 @@ def test_cost_of_a_run_does_not_grow_with_the_backlog(
 ) -> None:
     """A tenth as many runs are failed, delayed or done. The runs after the first 80 wait for the costs to be noted."""
     # How many runs a worker reserves in advance depends on the machine's speed.
-    monkeypatch.setattr(taker, "AHEAD_S", 0.0)
+    monkeypatch.setattr(slots, "SHORT_S", 0.0)
     runs, concurrency = 80, 2
 
     def cost_with(name: str, backlog: int) -> Cost:

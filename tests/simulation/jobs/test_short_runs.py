@@ -12,10 +12,10 @@ import pytest
 import tenure
 from tenure.core.index import RESERVATION_S
 from tenure.jobs import AsyncJob, AsyncRun
+from tenure.jobs.execution.slots import AHEAD_MAX
 from tenure.jobs.model.records import StoredRun
 from tenure.jobs.model.states import DEATHS_MAX
 from tenure.jobs.storage import JobStorage
-from tenure.jobs.worker.taker import AHEAD_MAX
 from tests.simulation.jobs.processes import Process
 from tests.simulation.jobs.scripts import finish
 from tests.simulation.jobs.workload import LEASE_S

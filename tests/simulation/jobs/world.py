@@ -51,7 +51,8 @@ REDUCED_LIMITS = {
     "sweep.DETAILS_KEPT": 2,
     "sweep.HISTORY_LENGTH": 3,
     "submission.ENTRIES_PER_BATCH": 3,
-    "worker.taker.AHEAD_S": 2.0,
+    "execution.slots.SHORT_S": 2.0,
+    "execution.slots.RECENT_S": 20.0,
     "admin.health.NO_WORKER_S": 0.0,
 }
 

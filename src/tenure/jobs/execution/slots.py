@@ -10,13 +10,21 @@ from __future__ import annotations
 import asyncio
 import itertools
 import threading
+from collections import deque
 from collections.abc import Callable
 from typing import Final
 
 from tenure.jobs.attempt.supervisor import wait_for
+from tenure.runtime.call_loop import CallLoop
 
 # A run that was claimed ahead returns to the queue if it cannot start within this time.
 AHEAD_WAIT_S: Final = 0.25
+# A run is short if it ends within this time of its claim. That includes its wait for a slot, so a line that has grown
+# too long shrinks again. It does not include the claim itself, so a slow backend does not get smaller batches.
+SHORT_S: Final = 0.1
+# A worker reserves one run in advance for each short run within this time, and claims half as many.
+RECENT_S: Final = 1.0
+AHEAD_MAX: Final = 64
 
 
 class Slot:
@@ -26,6 +34,7 @@ class Slot:
         self._slots = slots
         self._changed = asyncio.Event()
         self._begin: Callable[[], object] | None = None
+        self._waiting_since: float | None = None
         with slots.lock:
             self.granted = len(slots.line) < slots.concurrency
             slots.line[self] = None
@@ -35,6 +44,7 @@ class Slot:
 
         That call holds the lock, so it has either returned or will never be made by the time that this method ends.
         """
+        self._waiting_since = self._slots.loop.clock()
         with self._slots.lock:
             if self.granted:
                 begin()
@@ -55,6 +65,8 @@ class Slot:
             if self not in slots.line:
                 return
             del slots.line[self]
+            if self._waiting_since is not None:
+                slots.note_duration(self._waiting_since)
             slots.report_soon()
             last = next(itertools.islice(slots.line, slots.concurrency - 1, None), None)
             if last is not None:
@@ -64,7 +76,7 @@ class Slot:
         self.granted = True
         begin, self._begin = self._begin, None
         if begin is not None:
-            self._slots.post(self._changed.set)
+            self._slots.loop.post(self._changed.set)
             begin()
 
 
@@ -72,24 +84,40 @@ class Slots:
     """The slots of one job, in the order in which they were taken.
 
     Args:
-        post: schedules a call on the I/O thread.
-        freed: called there after one or more slots have left the line.
+        freed: called on the I/O thread after one or more slots have left the line.
     """
 
-    def __init__(
-        self, concurrency: int, post: Callable[[Callable[[], None]], object], freed: Callable[[], object]
-    ) -> None:
+    def __init__(self, concurrency: int, loop: CallLoop, freed: Callable[[], object]) -> None:
         self.concurrency = concurrency
-        self.post = post
+        self.loop = loop
         self.lock = threading.RLock()
         self.line: dict[Slot, None] = {}
         self._freed = freed
         self._will_report = False
+        self._short_ends: deque[float] = deque(maxlen=AHEAD_MAX)
+
+    def ahead(self) -> int:
+        """Return how many runs to reserve in advance, which is 0 unless short runs keep ending."""
+        now = self.loop.clock()
+        ends = self._short_ends
+        with self.lock:
+            while ends and ends[0] < now - RECENT_S:
+                ends.popleft()
+            if len(ends) <= self.concurrency or ends[-1] <= now - AHEAD_WAIT_S:
+                return 0
+            return len(ends)
+
+    def note_duration(self, since: float) -> None:
+        now = self.loop.clock()
+        if now - since < SHORT_S:
+            self._short_ends.append(now)
+        elif self._short_ends:
+            self._short_ends.popleft()
 
     def report_soon(self) -> None:
         if not self._will_report:
             self._will_report = True
-            self.post(self._report)
+            self.loop.post(self._report)
 
     def _report(self) -> None:
         self._will_report = False
