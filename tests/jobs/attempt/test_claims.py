@@ -55,9 +55,9 @@ def record_claims(monkeypatch: pytest.MonkeyPatch) -> list[Claim]:
     claims: list[Claim] = []
     real = Claim.begin
 
-    async def begin(claim: Claim) -> None:
+    async def begin(claim: Claim, *, ahead: bool) -> None:
         claims.append(claim)
-        await real(claim)
+        await real(claim, ahead=ahead)
 
     monkeypatch.setattr(Claim, "begin", begin)
     return claims

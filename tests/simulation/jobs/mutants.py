@@ -130,7 +130,7 @@ MUTANTS = {
         SAFETY + "taken over",
     ),
     "a run that was claimed ahead starts at once": Mutant(
-        patched(served, "Slots", _too_many_slots), _serving("paced", faults_s=8), SAFETY + "runs in progress"
+        patched(served, "Slots", _too_many_slots), _serving("paced"), SAFETY + "runs in progress"
     ),
     "retry_after is ignored": Mutant(
         patched(states, "attempt_failed", lambda *args: _attempt_failed(*args[:6])),
@@ -171,7 +171,7 @@ MUTANTS = {
         patched(JobDispatcher, "_poll", _never_again),
         _serving("charges", "kills", "lost messages", backend="store"),
         LIVENESS + "is not finished",
-        seed=15,
+        seed=26,
     ),
     "a resolution wakes no run": Mutant(
         patched(JobStorage, "wake_if_resolved", _nothing),
@@ -196,7 +196,7 @@ MUTANTS = {
         patched(supervisor, "CANCEL_GRACE_S", math.inf),
         _serving("endless", "service errors", faults_s=8),
         LIVENESS + "is not finished",
-        seed=29,
+        seed=31,
     ),
     "a step's row is ignored": Mutant(
         patched(StepTransaction, "_lock_row", _ignore_row),
