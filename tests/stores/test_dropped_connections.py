@@ -88,7 +88,7 @@ def test_calls_succeed_after_all_pooled_connections_were_dropped(
         ThreadPoolExecutor() as threads,
     ):
         backend: Any = coordinator._backend
-        job = tenure.job(coordinator, name="mail")(lambda run: None)
+        job = tenure.job(coordinator, "mail")(lambda run: None)
         assert job.submit("before")
         with ExitStack() as lent:
             for _ in range(3):

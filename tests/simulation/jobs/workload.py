@@ -78,7 +78,7 @@ def split(specs: dict[str, Spec]) -> dict[str, Spec]:
     for name, spec in specs.items():
         if spec.children:
             rest = dict(spec.options)
-            own = {option: rest.pop(option) for option in ("every", "catch_up", "resources") if option in rest}
+            own = {option: rest.pop(option) for option in spec.options if option in ("every", "catch_up", "resources")}
             jobs[name] = Spec(children=spec.children, options=own)
             jobs[name + CHILD] = replace(spec, children=0, options=rest)
     return jobs
