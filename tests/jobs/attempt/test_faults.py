@@ -225,7 +225,7 @@ def test_new_key_bypasses_error_cached_by_service(coordinator: tenure.Coordinato
     assert (len(keys), len(set(keys))) == (21, 2)
 
 
-# Items.
+# Children.
 
 
 @pytest.mark.shows("K4")

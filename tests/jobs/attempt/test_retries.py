@@ -79,7 +79,7 @@ def test_run_that_keeps_killing_its_worker_backs_off_for_minutes_and_then_fails(
     assert (state.state, str(state.error).endswith(WORKER_LOST)) == ("failed", True)
 
 
-# A release that changes a job between a plain job, a loop and a schedule.
+# A release that changes a job between a plain job and a schedule.
 
 
 SHAPES: dict[str, Any] = {
