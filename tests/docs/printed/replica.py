@@ -133,7 +133,7 @@ def configure() -> None:
     vars(smtplib).update(SMTP=MagicMock())
     shop = MagicMock(app=FastAPI(), jobs=starlette.Tenure())
     shop.list_tenants = shop.tenants_in = lambda *_: ["acme", "globex"]
-    shop.customers = lambda: [1]
+    shop.customer_ids = lambda: [1]
     shop.Stock.objects.values_list.return_value = [1]
     shop.sql = lambda *_: ["acme"]
     shop.CUSTOMERS = [1]

@@ -47,7 +47,7 @@ def test_finished_run_shows_its_arguments_steps_results_and_attempts(fake: FakeC
 
     job.run("a", Decimal("1.50"), date(2026, 1, 2))
     for _ in range(2):
-        job.run("a", None, None)
+        job.run("a", Decimal(0), date.min)
     run = fake.jobs.run("job", "a")
     assert (run.state, run.kept, run.args) == ("done", "all", (Decimal("1.50"), date(2026, 1, 2)))
     assert [(step.name, step.outcome, step.result) for step in run.steps] == [
