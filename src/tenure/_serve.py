@@ -64,7 +64,7 @@ class ServiceGroup:
 def serve(*services: Service) -> None:
     """Start ``services``, block until SIGTERM or Ctrl-C, and then stop them all at once.
 
-    Shutdown is graceful: jobs and schedules stop starting new runs and items, work in progress finishes, and its leases
+    Shutdown is graceful: jobs and schedules stop starting new runs, work in progress finishes, and its leases
     are released. The previous signal handlers are restored before shutdown begins, so a second SIGTERM terminates the
     process immediately.
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import threading
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any
 
@@ -62,7 +63,7 @@ def test_lost_child_is_in_doubt_and_later_children_are_not(
         "submit": lambda run: mail.submit(run.id),
         "submit_many": lambda run: mail.submit_many([(run.id,)]),
         "by name": lambda run: tenure_fake.jobs.submit("mail", run.id),
-        "delayed": lambda run: mail.submit(run.id, delay=30),
+        "delayed": lambda run: mail.submit(run.id, delay=1000 if sent else 30),
         "through a child": lambda run: middle.submit(run.id),
     }
     parent = tenure.job(tenure_fake, "job")(ways[way])
@@ -71,7 +72,7 @@ def test_lost_child_is_in_doubt_and_later_children_are_not(
     work(parent, middle, mail, seconds=60)
     backup.restore()
     parent.submit("later")
-    work(parent, middle, mail, seconds=60)
+    work(parent, middle, mail, seconds=1001)
     assert sent == ["lost", "later"]
     assert states(tenure_fake, "mail") == {"lost": "in_doubt"}
 
@@ -217,11 +218,50 @@ def test_parent_stops_between_two_batches(tenure_fake: FakeCoordinator, mail: Jo
     assert count_mails(tenure_fake) == BATCH
 
 
+def test_cancelled_parent_submits_nothing(tenure_fake: FakeCoordinator, mail: Job) -> None:
+    ended = threading.Event()
+
+    def slow_query(run: Run) -> None:
+        tenure_fake.jobs.cancel("job", "a")
+        eventually(run.lease.lost.is_set, 30)
+        try:
+            mail.submit_many(entries(1))
+        finally:
+            ended.set()
+
+    with tenure.job(tenure_fake, "job")(slow_query) as parent:
+        parent.submit("a")
+        assert ended.wait(30)
+    assert count_mails(tenure_fake) == 0
+
+
+@pytest.mark.full
+def test_parent_that_keeps_submitting_is_not_stalled(tenure_fake: FakeCoordinator, mail: Job) -> None:
+    def kinds() -> list[str]:
+        return [problem.kind for problem in tenure_fake.jobs.problems()]
+
+    def slow_list() -> Iterator[tuple[int]]:
+        yield from entries(BATCH)
+        tenure_fake.clock.advance(2)
+        assert kinds() == ["too_long"]
+        yield from entries(BATCH)
+        eventually(lambda: not kinds(), 30)
+
+    parent = tenure.job(tenure_fake, "job", late_after=1)(lambda run: mail.submit_many(slow_list()))
+    assert parent.run("a").error is None
+
+
+@pytest.mark.parametrize("one_by_one", [False, True])
 def test_parent_returns_to_the_queue_at_a_shutdown(
-    tenure_fake: FakeCoordinator, mail: Job, monkeypatch: pytest.MonkeyPatch
+    tenure_fake: FakeCoordinator, mail: Job, monkeypatch: pytest.MonkeyPatch, one_by_one: bool
 ) -> None:
+    def submit_forever(run: Run) -> None:
+        while one_by_one:
+            mail.submit(0)
+        mail.submit_many(itertools.repeat((0,)))
+
     monkeypatch.setattr(invocation, "HAND_BACK_AFTER_S", 0.0)
-    with tenure.job(tenure_fake, "job")(lambda run: mail.submit_many(itertools.repeat((0,)))) as parent:
+    with tenure.job(tenure_fake, "job")(submit_forever) as parent:
         parent.submit("a")
         eventually(lambda: count_mails(tenure_fake), 30)
     run = stored(tenure_fake)

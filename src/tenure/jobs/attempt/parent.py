@@ -32,12 +32,23 @@ def adopt(storage: JobStorage, child: StoredRun) -> None:
         parent.submissions += 1
         child.parent = parent.claim.key
         child.origin.inherited_age = incidents.age_of_child(parent.run, parent.claim.exposure, child)
-        # If an operator has found that the parent did not get this far in a lost period, neither did the child.
-        child.work.checked_until = parent.run.work.checked_until
+        if not parent.in_step:
+            # If an operator has found that the parent did not get this far in a lost period, neither did the child.
+            child.work.checked_until = parent.run.work.checked_until
 
 
-async def check_may_continue(storage: JobStorage) -> None:
-    """End the parent's attempt if it has lost its lease, has timed out or been cancelled, or is shutting down."""
-    if (parent := _parent(storage)) is not None:
+async def check_may_submit(storage: JobStorage, batch_size: int) -> None:
+    """End the parent's attempt if it has been cancelled, or if it must not begin another batch.
+
+    A lost lease, a timeout or a shutdown does not stop the first batch, which is often the last thing that a run does.
+    """
+    if (parent := _parent(storage)) is None:
+        return
+    await parent.claim.check_not_cancelled(storage)
+    batches = (parent.submissions - 1) // batch_size
+    if batches > parent.batches:
+        parent.batches = batches
         await parent.claim.is_current(storage)
         await parent.check_may_continue(storage)
+        # This write shows the health check that the parent is making progress.
+        parent.save_soon()

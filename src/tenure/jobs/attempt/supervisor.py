@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import logging
 import math
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
 from tenure.jobs.attempt import hanging
@@ -105,16 +105,18 @@ class CallSupervisor:
         work: Work,
         body: Body,
         kind: CallKind = "attempt",
-        timeout: float | None = None,
         succeeded: Callable[[], object] = lambda: None,
     ) -> None:
         """Start a call, whose ``outcome`` must then be awaited. Only this method may be called on another thread.
 
-        ``timeout`` is used only if the job has none. ``succeeded`` is called by the runner, once that is free again.
+        ``succeeded`` is called by the runner, once that is free again.
         """
         claim = self.claim
         claim.has_started = True
-        invocation = Invocation(claim, work, body, claim.job.options.timeout or timeout, self.runner.clock, kind)
+        timeout = claim.job.options.timeout
+        if timeout is None and kind == "on_error":
+            timeout = ON_ERROR_TIMEOUT_S
+        invocation = Invocation(claim, work, body, timeout, self.runner.clock, kind)
 
         def report_success() -> None:
             if invocation.finished and invocation.outcome is None:
@@ -226,12 +228,12 @@ class CallSupervisor:
         self._log_if_stopping()
         await self._poll_for_cancel()
 
-    async def notify_failure(self, work: Work, ended: EndAttempt, save: Callable[[], Awaitable[None]]) -> None:
-        """If the attempt failed, notify the observers, then call the job's ``on_error`` and wait for it.
+    async def end_early(self, ended: EndAttempt) -> None:
+        """Save the outcome. If it is a failure, notify the observers before that, and call ``on_error`` afterwards.
 
-        ``save`` is always awaited between these two. That way, observers see the exception even if saving fails, and
-        ``on_error`` sees the run in its new state.
+        That way, observers see the exception even if saving fails, and ``on_error`` sees the run in its new state.
         """
+        work = self.claim.run.work
         job = self.claim.job
         run = self.claim.run
         exception = ended.exception
@@ -240,7 +242,7 @@ class CallSupervisor:
             await self._on_runner(
                 lambda: [each.call("on_job_failure", failure) for each in observers()], ON_ERROR_TIMEOUT_S
             )
-        await save()
+        await self.claim.end(ended.transition, ended.logged_cause)
         if exception is not None and ended.transition.failure:
             self.claim.worker.listener.failed(job, exception, will_retry=ended.transition.state == "waiting")
         if job.options.on_error is not None and exception is not None:
@@ -249,7 +251,7 @@ class CallSupervisor:
     async def _call_on_error(self, work: Work, exception: BaseException) -> None:
         job = self.claim.job
         run = self.claim.run
-        self.start(work, error_handler(exception), "on_error", ON_ERROR_TIMEOUT_S)
+        self.start(work, error_handler(exception), "on_error")
         with contextlib.suppress(ClaimLost):
             if (failed := await self.outcome()) is not None:
                 log.log(
