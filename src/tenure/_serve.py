@@ -191,7 +191,7 @@ def _on_stop_signal(stop: Callable[[], object]) -> Iterator[None]:
             if signal.getsignal(number) is handle:
                 signal.signal(number, handler)
 
-    # No forked child may keep these handlers, whichever thread forks it. (``jobs/children.py`` deals with other
+    # No forked child may keep these handlers, whichever thread forks it. (``jobs/forks.py`` deals with other
     # programs' handlers, and only in children of a job.) Waiting for ``handle`` is not enough: from Python 3.13 on, a
     # busy child of a non-main thread may never run it.
     os.register_at_fork(after_in_child=restore)
