@@ -185,7 +185,7 @@ def test_three_workers_charge_once_through_kills_and_a_promotion_that_loses_writ
     def worker_that_charges(position: int) -> int:
         customer, invoice = in_order[position]
         eventually(lambda: customer in stripe.requests, 200, "the invoice is being charged")
-        (run,) = (each for each in jobs.runs("bill") if each.args[0] == invoice)
+        (run,) = (each for each in jobs.runs("bill") if each.args == (invoice,))
         stored = without_loop(JobStorage(coordinator).find("bill", run.id))
         assert stored is not None
         return int(str(stored.execution.node_id).rpartition(":")[2])

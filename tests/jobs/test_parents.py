@@ -14,7 +14,7 @@ import tenure
 from tenure.jobs import Job, Run, submission, sweep
 from tenure.jobs.attempt import invocation
 from tenure.testing import FakeCoordinator, JobDriver
-from tests.jobs.support_jobs import DAY, states, stored, stored_keys, sweep_now
+from tests.jobs.support_jobs import DAY, crash, kill, states, stored, stored_keys, sweep_now
 from tests.jobs.support_lost_writes import Backup
 from tests.support import eventually
 
@@ -249,6 +249,21 @@ def test_parent_that_keeps_submitting_is_not_stalled(tenure_fake: FakeCoordinato
 
     parent = tenure.job(tenure_fake, "job", late_after=1)(lambda run: mail.submit_many(slow_list()))
     assert parent.run("a").error is None
+
+
+@pytest.mark.parametrize(("further", "deaths"), [(BATCH, 0), (0, 1)])
+def test_deaths_are_forgotten_only_if_the_list_gets_further(
+    tenure_fake: FakeCoordinator, mail: Job, further: int, deaths: int
+) -> None:
+    @tenure.job(tenure_fake, "job")
+    def parent(run: Run) -> None:
+        mail.submit_many(entries(2 * BATCH + run.attempt * further))
+        run.step("crash", kill, at_least_once=True)
+
+    crash(parent)
+    tenure_fake.clock.advance(1)
+    crash(parent)
+    assert stored(tenure_fake).work.deaths == deaths
 
 
 @pytest.mark.parametrize("one_by_one", [False, True])

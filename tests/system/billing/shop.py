@@ -87,7 +87,7 @@ class Shop:
 
     def customers(self, tenant: int, after: int | None) -> list[int]:
         return self.sql(
-            "SELECT id FROM customers WHERE tenant = %s AND id > %s AND NOT gone ORDER BY id LIMIT 50",
+            "SELECT id FROM customers WHERE tenant = %s AND id > %s AND NOT gone ORDER BY id LIMIT 1000",
             tenant,
             after or 0,
         )

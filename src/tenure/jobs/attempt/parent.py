@@ -13,7 +13,7 @@ a child's work, for three reasons:
 from __future__ import annotations
 
 from tenure.jobs.attempt.invocation import Invocation, current_invocation
-from tenure.jobs.model import incidents
+from tenure.jobs.model import incidents, states
 from tenure.jobs.model.records import StoredRun
 from tenure.jobs.storage import JobStorage
 
@@ -52,3 +52,9 @@ async def check_may_submit(storage: JobStorage, batch_size: int) -> None:
         await parent.check_may_continue(storage)
         # This write shows the health check that the parent is making progress.
         parent.save_soon()
+
+
+def note_new_children(storage: JobStorage) -> None:
+    """A long list may outlive many workers, and is not what kills them while it keeps getting further."""
+    if (parent := _parent(storage)) is not None and parent.batches:
+        states.list_advanced(parent.run)
