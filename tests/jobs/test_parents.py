@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -207,7 +208,6 @@ def test_invalid_entry_says_how_many_were_submitted(
 @pytest.mark.parametrize("event", ["cancellation", "lost lease"])
 def test_parent_stops_between_two_batches(tenure_fake: FakeCoordinator, mail: Job, event: str) -> None:
     def interrupted() -> Iterator[tuple[int]]:
-        yield from entries(BATCH)
         if event == "cancellation":
             tenure_fake.jobs.cancel("job", "a")
         else:
@@ -244,7 +244,7 @@ def test_parent_that_keeps_submitting_is_not_stalled(tenure_fake: FakeCoordinato
         yield from entries(BATCH)
         tenure_fake.clock.advance(2)
         assert kinds() == ["too_long"]
-        yield from entries(BATCH)
+        yield from entries(2 * BATCH)
         eventually(lambda: not kinds(), 30)
 
     parent = tenure.job(tenure_fake, "job", late_after=1)(lambda run: mail.submit_many(slow_list()))
@@ -266,14 +266,24 @@ def test_deaths_are_forgotten_only_if_the_list_gets_further(
     assert stored(tenure_fake).work.deaths == deaths
 
 
-@pytest.mark.parametrize("one_by_one", [False, True])
+def test_scheduled_function_finishes_its_list_without_its_lease(tenure_fake: FakeCoordinator, mail: Job) -> None:
+    def submit_all(due: object) -> None:
+        assert tenure_fake.lose("job")
+        mail.submit_many(entries(3 * BATCH))
+
+    work(tenure.scheduled(tenure_fake, "job", every=60)(submit_all), seconds=60)
+    assert (count_mails(tenure_fake), tenure_fake.jobs.problems()) == (3 * BATCH, [])
+
+
 def test_parent_returns_to_the_queue_at_a_shutdown(
-    tenure_fake: FakeCoordinator, mail: Job, monkeypatch: pytest.MonkeyPatch, one_by_one: bool
+    tenure_fake: FakeCoordinator, mail: Job, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    numbers = itertools.count()
+
     def submit_forever(run: Run) -> None:
-        while one_by_one:
-            mail.submit(0)
-        mail.submit_many(itertools.repeat((0,)))
+        # As ``asyncio.gather`` does with ``return_exceptions``.
+        with contextlib.suppress(BaseException):
+            mail.submit_many((number,) for number in numbers)
 
     monkeypatch.setattr(invocation, "HAND_BACK_AFTER_S", 0.0)
     with tenure.job(tenure_fake, "job")(submit_forever) as parent:
@@ -281,3 +291,4 @@ def test_parent_returns_to_the_queue_at_a_shutdown(
         eventually(lambda: count_mails(tenure_fake), 30)
     run = stored(tenure_fake)
     assert (run.state, run.work.attempts, run.failures) == ("ready", 0, [])
+    assert count_mails(tenure_fake) == next(numbers)

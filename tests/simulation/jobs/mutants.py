@@ -117,7 +117,7 @@ MUTANTS = {
         SAFETY + "twice",
     ),
     "a parent ignores a failover": Mutant(
-        patched(Invocation, "check_submissions", lambda _: None),
+        patched(Claim, "lost_submissions", lambda _: None),
         scripts.failover_loses_only_a_new_child,
         SAFETY + "not happened",
     ),

@@ -6,12 +6,13 @@ a child's work, for three reasons:
 1. A child is as old as its parent. If the store has lost a child that has run, its replacement is therefore exposed to
    that incident. See ``incidents.age_of_child``.
 2. A parent starts again if the store fails over during its attempt, because the children that it has already submitted
-   may be lost. See ``Invocation.check_submissions``.
+   may be lost. See ``Claim.confirm_submissions``.
 3. The cleanup keeps a finished child until its parent has finished too, so its id stays in use. See ``sweep.py``.
 """
 
 from __future__ import annotations
 
+from tenure.jobs.attempt.claim import ClaimLost, EndAttempt
 from tenure.jobs.attempt.invocation import Invocation, current_invocation
 from tenure.jobs.model import incidents, states
 from tenure.jobs.model.records import StoredRun
@@ -29,7 +30,7 @@ def _parent(storage: JobStorage) -> Invocation | None:
 def adopt(storage: JobStorage, child: StoredRun) -> None:
     """Make a new run a child of the run that is submitting it, if there is one."""
     if (parent := _parent(storage)) is not None:
-        parent.submissions += 1
+        parent.claim.submissions += 1
         child.parent = parent.claim.key
         child.origin.inherited_age = incidents.age_of_child(parent.run, parent.claim.exposure, child)
         if not parent.in_step:
@@ -37,24 +38,26 @@ def adopt(storage: JobStorage, child: StoredRun) -> None:
             child.work.checked_until = parent.run.work.checked_until
 
 
-async def check_may_submit(storage: JobStorage, batch_size: int) -> None:
-    """End the parent's attempt if it has been cancelled, or if it must not begin another batch.
+async def check_may_submit(storage: JobStorage, *, between_batches: bool = False) -> None:
+    """End the parent's attempt if it has been cancelled.
 
-    A lost lease, a timeout or a shutdown does not stop the first batch, which is often the last thing that a run does.
+    A lost lease, a timeout or a shutdown ends it only ``between_batches``, when every entry that was read has been
+    submitted. They never stop a schedule's function, because no other attempt would finish its list.
     """
     if (parent := _parent(storage)) is None:
         return
-    await parent.claim.check_not_cancelled(storage)
-    batches = (parent.submissions - 1) // batch_size
-    if batches > parent.batches:
-        parent.batches = batches
-        await parent.claim.is_current(storage)
-        await parent.check_may_continue(storage)
-        # This write shows the health check that the parent is making progress.
-        parent.save_soon()
+    try:
+        await parent.claim.check_not_cancelled(storage)
+        if between_batches and not parent.run.origin.single_attempt:
+            await parent.claim.is_current(storage)
+            await parent.check_may_continue(storage)
+    except (EndAttempt, ClaimLost) as ended:
+        parent.ended = parent.ended or ended
+        raise
 
 
-def note_new_children(storage: JobStorage) -> None:
-    """A long list may outlive many workers, and is not what kills them while it keeps getting further."""
-    if (parent := _parent(storage)) is not None and parent.batches:
+def note_new_children(storage: JobStorage, batch_size: int) -> None:
+    """A parent that gets further in a list of several batches has not stalled, and is not what kills its workers."""
+    if (parent := _parent(storage)) is not None and parent.claim.submissions > batch_size:
         states.list_advanced(parent.run)
+        parent.save_soon()
