@@ -185,6 +185,15 @@ def test_list_is_read_one_batch_at_a_time(tenure_fake: FakeCoordinator, mail: Jo
     assert written == [0] * BATCH + [BATCH] * BATCH + [2 * BATCH]
 
 
+@pytest.mark.parametrize("second", ["ada", "bob"])
+def test_one_id_for_two_customers_is_logged(
+    tenure_fake: FakeCoordinator, caplog: pytest.LogCaptureFixture, second: str
+) -> None:
+    job = tenure.job(tenure_fake, "mistaken")(lambda run, customer: None)
+    assert job.submit_many(("{customer}", customer) for customer in ("ada", second)) == 1
+    assert ("job.repeated_id name=mistaken" in caplog.text) == (second == "bob")
+
+
 def test_asyncio_job_takes_an_asynchronous_list(tenure_fake: FakeCoordinator) -> None:
     async def rows() -> AsyncIterator[tuple[int]]:
         for entry in entries(BATCH + 1):

@@ -50,7 +50,7 @@ Requires Linux, the PostgreSQL server executables (Debian: postgresql), and the 
     python -m tests.system.billing --no-keys                   a service that does not support idempotency keys
     python -m tests.system.billing --customers 10000 --kills 100 --connect postgresql
                                                         use the new PostgreSQL server as the backend instead of Raft
-    python -m tests.system.billing --tenants 1 --kills 30 --freezes 10 --connect postgresql
+    python -m tests.system.billing --tenants 1 --kills 12 --freezes 4 --lease 10 --billing-only --connect postgresql
                                                         one run submits all 100,000
     python -m bench.billing.compare                     compare with redis-py's Lock and DBOS
 """
