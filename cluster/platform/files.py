@@ -21,18 +21,21 @@ from tenure.runtime.forks import release_after_fork
 BEFORE_RECOVERY_SUFFIX: Final = ".before-recover"
 RECOVERED_SUFFIX: Final = ".recovered"
 META: Final = "meta"
+# How a file system says that it cannot lock a directory.
+_NOT_LOCKABLE: Final = (errno.EBADF, errno.EINVAL, errno.EISDIR, errno.ENOTSUP, errno.EOPNOTSUPP)
 
 
 class LockedFile:
-    """A lock on a file, held until ``close`` is called or the process exits."""
+    """A lock on a file or directory, held until ``close`` is called or the process exits."""
 
-    def __init__(self, path: str, *, shared: bool = False) -> None:
+    def __init__(self, path: str, *, shared: bool = False, directory: bool = False) -> None:
         """Lock the file. A shared lock waits for the holder of an exclusive one.
 
         Raises BlockingIOError if an exclusive lock is not available, and OSError for other failures.
         """
         self._path = path
-        self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        flags = os.O_RDONLY | os.O_DIRECTORY if directory else os.O_RDWR | os.O_CREAT
+        self._fd = os.open(path, flags | os.O_CLOEXEC, 0o600)
         try:
             fcntl.flock(self._fd, fcntl.LOCK_SH if shared else fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError:
@@ -148,7 +151,12 @@ def write_file(path: str, data: bytes) -> None:
 
 
 class RealDisk:
-    """Implements ``ports.Disk``. The directory stays locked until ``close``."""
+    """Implements ``ports.Disk``. The directory stays locked until ``close``.
+
+    The lock is on the directory itself, which nobody can delete without deleting the journal. That works on the local
+    file systems of Linux and macOS. On NFS, Linux keeps such a lock to one machine (``nfs_dir_operations`` has no
+    ``flock``) and macOS ignores it (``nfs_vnop_advlock``), so a file in the directory is locked as well.
+    """
 
     LOCK_NAME = "lock"
     REPLACED_NAME = "replaced"
@@ -158,16 +166,25 @@ class RealDisk:
         self._sample = ("", 0, b"")
         refuse_interrupted_recovery(directory)
         create_directory(directory)
-        self._lock = LockedFile(self._path(self.LOCK_NAME))
+        self._locks: list[LockedFile] = []
         try:
-            # Check again, because a recovery may have replaced the directory since the first check. Recovery needs this
-            # lock, so it cannot happen from now on.
+            self._lock_directory()
+            self._locks.append(LockedFile(self._path(self.LOCK_NAME)))
+            # Check again, because a recovery may have replaced the directory since the first check. Recovery needs
+            # these locks, so it cannot happen from now on.
             refuse_interrupted_recovery(directory)
-            if not self._lock.in_place:
+            if not all(lock.in_place for lock in self._locks):
                 raise BlockingIOError(errno.EWOULDBLOCK, "the directory was replaced while it was being locked")
         except BaseException:
-            self._lock.close()
+            self.close()
             raise
+
+    def _lock_directory(self) -> None:
+        try:
+            self._locks.append(LockedFile(self._directory, directory=True))
+        except OSError as error:
+            if error.errno not in _NOT_LOCKABLE:
+                raise
 
     def _path(self, name: str) -> str:
         return os.path.join(self._directory, name)
@@ -225,7 +242,8 @@ class RealDisk:
         return True
 
     def close(self) -> None:
-        self._lock.close()
+        for lock in reversed(self._locks):
+            lock.close()
 
 
 # Replacing a data directory.

@@ -8,7 +8,7 @@
 - A descendant of one of these processes is only a client. It reads the state, and holds no lock.
 
 The system releases the locks of a process that dies. An ephemeral replica has no data directory, and keeps these files
-in a temporary one.
+in a temporary one. These files only let the processes cooperate. The journal is protected by the lock of ``RealDisk``.
 """
 
 from __future__ import annotations
@@ -228,7 +228,7 @@ class ReplicaFiles(Processes):
         return self._had_successor
 
     def restore(self) -> None:
-        """Lock the files again if they were deleted, as the cleaners of temporary directories do."""
+        """Lock the files again if they were deleted, or else a new process could not find the replica's state."""
         for name, old in list(self._locks.items()):
             if not old.in_place:
                 with contextlib.suppress(OSError):

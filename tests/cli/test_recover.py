@@ -362,7 +362,7 @@ def test_node_starting_between_renames_refuses_to_start(
 def test_node_does_not_run_on_directory_that_recover_moved_away(
     tmp_path: Path, env: RealEnv, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The node opens the lock file before ``recover`` starts, and locks it after ``recover`` has finished.
+    """The node opens the directory before ``recover`` starts, and locks it after ``recover`` has finished.
 
     That lock belongs to the old directory, so it would not stop a second node from using the new one.
     """

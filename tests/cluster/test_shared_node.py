@@ -258,6 +258,28 @@ def test_deleted_lock_files_are_recreated(site: Site) -> None:
             assert isinstance(lease.extend(60), tenure.types.Extended)
 
 
+@pytest.mark.shows("P17")
+def test_journal_stays_with_a_busy_process_whose_lock_files_are_deleted(
+    site: Site, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(shared_node, "START_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(shared_node, "FAILURE_BACKOFF_S", 0.1)
+    first = site.start()
+    with site.joined() as sibling:
+        first.send_signal(signal.SIGSTOP)
+        os.waitpid(first.pid, os.WUNTRACED)
+        for path in site.data.glob("lock*"):
+            path.unlink()
+        eventually(lambda: "shared_node.takeover_failed" in caplog.text, BACK_WITHIN_S)
+        assert f"{str(site.data)!r} is in use" in caplog.text
+        first.send_signal(signal.SIGCONT)
+        lease = sibling.acquire("confirmed", lease_time=300, timeout=BACK_WITHIN_S)
+        assert lease is not None
+        first.kill()
+        first.wait()
+        assert sibling.acquire("confirmed", timeout=BACK_WITHIN_S) is None
+
+
 def replace_directory(data: Path, copy: Path) -> None:
     data.rename(data.with_name("old"))
     shutil.copytree(copy, data, dirs_exist_ok=True)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import fcntl
 import os
 import random
 import shutil
@@ -350,6 +351,36 @@ def test_preallocation_works_without_fallocate(tmp_path: Path, monkeypatch: pyte
     assert file.size() == 10_000
     assert file.pread(3, 0) == b"x\0\0"
     file.close()
+    disk.close()
+
+
+@pytest.mark.shows("P17")
+def test_directory_stays_locked_when_its_files_are_deleted(tmp_path: Path) -> None:
+    disk = RealDisk(str(tmp_path))
+    for path in tmp_path.iterdir():
+        path.unlink()
+    with pytest.raises(BlockingIOError):
+        RealDisk(str(tmp_path))
+    disk.close()
+    RealDisk(str(tmp_path)).close()
+
+
+@pytest.mark.parametrize("number", [0, errno.ENOTSUP], ids=["ignored", "refused"])
+def test_lock_file_protects_a_directory_that_cannot_be_locked(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int
+) -> None:
+    flock = fcntl.flock
+
+    def on_network_file_system(fd: int, how: int) -> None:
+        if not os.path.isdir(fd):
+            flock(fd, how)
+        elif number:
+            raise OSError(number, os.strerror(number))
+
+    monkeypatch.setattr(fcntl, "flock", on_network_file_system)
+    disk = RealDisk(str(tmp_path))
+    with pytest.raises(BlockingIOError):
+        RealDisk(str(tmp_path))
     disk.close()
 
 
