@@ -18,10 +18,11 @@ from tenure.cluster.client.link.dispatcher import Dispatcher
 from tenure.cluster.client.link.request import Request
 from tenure.cluster.client.rows import is_responsive, records_share
 from tenure.cluster.group.succession import last_voters
+from tenure.cluster.net.handshake import TLS_HINT
 from tenure.cluster.platform.ports import Env
 from tenure.cluster.protocol.status import NodeStatus
 from tenure.core.facts import BackendFacts, GroupFacts, NodeFacts
-from tenure.runtime.errors import CoordinationError, closing_error
+from tenure.runtime.errors import AuthenticationError, CoordinationError, closing_error
 
 # The check asks at most this many nodes, voters first, so that its cost does not grow with the number of spares.
 NODES_ASKED_MAX: Final = 16
@@ -69,7 +70,10 @@ class CensusCall(Request):
         addresses = [address for address in wanted if address not in (leader.node_id, *silent)][:NODES_ASKED_MAX]
         answers = await ask_nodes(self._env, self._connector, self._role, "operator", addresses, ANSWER_TIMEOUT_S)
         statuses = {address: answer for address, answer in answers.items() if isinstance(answer, NodeStatus)}
-        return Census([leader.node_id, *given], {leader.node_id: leader, **statuses})
+        refusals = {
+            row.node_id: answer for row in rows if isinstance(answer := answers.get(row.node_id), AuthenticationError)
+        }
+        return Census([leader.node_id, *given], {leader.node_id: leader, **statuses}, refusals)
 
     async def _without_leader(self) -> Census | None:
         census = await self._explore(self._connector, self._dispatcher.link.addresses)
@@ -128,6 +132,7 @@ def group_facts(census: Census, leader: NodeStatus | None) -> GroupFacts:
         silent_s={} if leader is None else {address: ms / 1000 for address, ms in leader.silent_ms.items()},
         refusals=status.peer_refusals,
         locked_out={address: str(error) for address, error in census.refusals.items()},
+        tls_failures={address: error.detail for address, error in census.refusals.items() if error.hint == TLS_HINT},
         replace_after_s=status.replace_after_ms / 1000,
         second_group=census.second_group,
     )
@@ -150,6 +155,7 @@ def _node_facts(status: NodeStatus) -> NodeFacts:
         disk_free_bytes=status.disk_free_bytes,
         disk_total_bytes=status.disk_total_bytes,
         expiring_certificate=None if expires_at is None else (status.certificate_file, expires_at),
+        certificate_problem=status.certificate_problem,
         waiting=status.problem,
         zone=status.report.zone,
         running_s=status.wall_ms / 1000 - status.report.started_at,

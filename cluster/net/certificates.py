@@ -1,7 +1,7 @@
 """Reads the validity period of this process's own certificates, in order to warn before they expire.
 
 The ``ssl`` module reveals those dates only after a successful handshake, so not for a certificate that has expired or
-is not valid yet. This module only sees local files that OpenSSL has loaded, and never decides whom to trust.
+is not valid yet. This module only sees local files that OpenSSL has loaded.
 """
 
 from __future__ import annotations
@@ -21,17 +21,29 @@ EXPIRING_MAX: Final = timedelta(days=30)
 _PEM: Final = re.compile(rb"-----BEGIN (?:TRUSTED |X509 )?CERTIFICATE-----([^-]+)-----END")
 _VERSION_TAG: Final = 0xA0
 _UTC_TIME_TAG: Final = 0x17
+_EXTENSIONS_TAG: Final = 0xA3
+_KEY_ID_TAG: Final = 0x80
+_SUBJECT_KEY_ID: Final = b"\x55\x1d\x0e"
+_AUTHORITY_KEY_ID: Final = b"\x55\x1d\x23"
 
 
 @dataclass(frozen=True, slots=True)
 class Certificate:
-    """A certificate in the file ``path``. ``subject`` and ``issuer`` are encoded names."""
+    """A certificate in the file ``path``. ``subject`` and ``issuer`` are encoded names. Key ids may be empty."""
 
     path: str
+    der: bytes
     subject: bytes
     issuer: bytes
     not_before: datetime
     not_after: datetime
+    key_id: bytes
+    issuer_key_id: bytes
+
+    def is_issued_by(self, other: Certificate) -> bool:
+        # An authority often keeps its name when it gets a new key.
+        has_other_key = self.issuer_key_id and other.key_id and self.issuer_key_id != other.key_id
+        return self.issuer == other.subject and not has_other_key
 
     def is_expiring(self, now: datetime) -> bool:
         """Return whether the certificate is about to expire, or has expired."""
@@ -47,21 +59,42 @@ def read_certificates(path: str, pem: bytes) -> list[Certificate]:
     return found
 
 
-def with_authority(chain: list[Certificate], authorities: list[Certificate]) -> list[Certificate]:
-    """Add the authority that signed the chain. The others are left out, because they may be retired ones."""
-    issuers = [each for each in authorities if chain and each.subject == chain[-1].issuer]
-    return [*chain, max(issuers, key=lambda each: each.not_after)] if issuers else chain
+def chain_in_use(presented: list[Certificate], trusted: list[Certificate]) -> list[Certificate]:
+    """Return the first certificate and its issuers, up to a trusted one. The files may also contain retired ones."""
+    chain = presented[:1]
+    while chain and not chain[-1].is_issued_by(chain[-1]):
+        authorities = [each for each in trusted if chain[-1].is_issued_by(each)]
+        issuers = authorities or [each for each in presented if chain[-1].is_issued_by(each) and each not in chain]
+        if issuers:
+            chain.append(max(issuers, key=lambda each: each.not_after))
+        if authorities or not issuers:
+            break
+    return chain
 
 
 def _parse(path: str, der: bytes) -> Certificate:
     """See RFC 5280, section 4.1. Raises ValueError if the certificate is malformed."""
-    (_, certificate), *_ = _elements(der)
-    (_, signed), *_ = _elements(certificate)
+    signed = _content(_content(der))
     _serial, _algorithm, issuer, validity, subject, *_ = (
         value for tag, value in _elements(signed) if tag != _VERSION_TAG
     )
     not_before, not_after = (_time(tag, value.decode()) for tag, value in _elements(validity))
-    return Certificate(path, subject, issuer, not_before, not_after)
+    extensions = dict(_extensions(signed))
+    key_id = _content(extensions.get(_SUBJECT_KEY_ID, b""))
+    issuer_key = dict(_elements(_content(extensions.get(_AUTHORITY_KEY_ID, b""))))
+    return Certificate(path, der, subject, issuer, not_before, not_after, key_id, issuer_key.get(_KEY_ID_TAG, b""))
+
+
+def _extensions(signed: bytes) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the identifier and the value of each extension."""
+    for _, extension in _elements(_content(dict(_elements(signed)).get(_EXTENSIONS_TAG, b""))):
+        (_, identifier), *_, (_, value) = _elements(extension)
+        yield identifier, value
+
+
+def _content(der: bytes) -> bytes:
+    """Return the value of the first element, or nothing if there is none."""
+    return next((value for _, value in _elements(der)), b"")
 
 
 def _elements(der: bytes) -> Iterator[tuple[int, bytes]]:

@@ -9,9 +9,10 @@ from typing import Any, Final
 
 from tenure.cluster._socket import SharedSocket
 from tenure.cluster._stream import ClientTraffic
-from tenure.cluster.net.handshake import NONCE_BYTES, DialerHandshake
-from tenure.cluster.net.handshake_stream import HandshakeStream, session_to
+from tenure.cluster.net.handshake import NONCE_BYTES, DialerHandshake, Refused
+from tenure.cluster.net.handshake_stream import HandshakeStream
 from tenure.cluster.net.memory_budget import SMALL_BYTES, MemoryBudget
+from tenure.cluster.net.node_identity import is_named_by_dns
 from tenure.cluster.net.stream import Stream
 from tenure.cluster.net.tls import Credentials
 from tenure.cluster.platform.ports import Connection, Env, Hello, Welcome
@@ -302,7 +303,8 @@ async def open_client(
 ) -> tuple[Connection, Welcome]:
     """Connect to a node and complete the handshake within ``timeout_s`` seconds. Unix sockets ignore ``tls``.
 
-    The node's certificate must be valid for ``server_name``, which defaults to the host in ``address``.
+    The node's certificate must be valid for ``server_name``, which defaults to the host in ``address``, or for
+    another name of that address.
 
     Raises:
         OSError: the address cannot be resolved or reached, the connection broke, or the node is at its connection
@@ -331,7 +333,9 @@ async def open_client(
         if not outcome.done():
             outcome.set_result(None)
 
-    pending = HandshakeStream(env, handshake, done, failed, tls=session_to(address, tls, server_name))
+    host = server_name or address.host
+    session = None if tls is None or address.is_unix else tls.dialing(host, check_name=False)
+    pending = HandshakeStream(env, handshake, done, failed, tls=session)
     deadline = env.clock() + timeout_s
     if tls is not None:
         tls.watch(env)
@@ -344,6 +348,9 @@ async def open_client(
             timer.cancel()
         if connection is None:
             raise asyncio.TimeoutError if pending.reason is None else _failure(address, hello, pending)
+        if tls is not None and session is not None and not await _is_the_node(env, tls, pending, host, deadline):
+            pending.refused = Refused("tls", f"{hello.node_id}: {session.mismatch(host)}")
+            raise _failure(address, hello, pending)
     except BaseException as error:
         _give_up(pending, outcome)
         if isinstance(error, asyncio.TimeoutError):
@@ -355,6 +362,18 @@ async def open_client(
         # No application thread uses this connection, and sharing it would take more file descriptors.
         return connection, handshake.welcome
     return shared(env, hello, connection), handshake.welcome
+
+
+async def _is_the_node(env: Env, tls: Credentials, pending: HandshakeStream, host: str, deadline: float) -> bool:
+    """Check the certificate's names. Until now, this side has sent only a proof that is bound to this connection."""
+    session = pending.handshake.channel
+    assert session is not None
+    assert pending.other is not None
+    if session.names(host) or tls.is_own_authority(session.certificate()):
+        return True
+    if pending.remote is None:
+        return False
+    return await is_named_by_dns(env, session, pending.other.node_id, pending.remote.host, deadline)
 
 
 def _failure(address: Address, hello: Hello, pending: HandshakeStream) -> CoordinationError | OSError:

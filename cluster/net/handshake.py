@@ -59,6 +59,10 @@ _ACCEPTOR_LABEL: Final = b"tenure handshake 1: acceptor\0"
 _DIALER_LABEL: Final = b"tenure handshake 1: dialer\0"
 _FINGERPRINT_LABEL: Final = b"tenure fingerprint 1\0"
 
+TLS_HINT: Final = (
+    "both sides need TLS, with current certificates from one authority (--tls-ca), and a node's must allow serverAuth "
+    "and clientAuth, and name its host"
+)
 # The exception type and the hint for each handshake error code.
 _CODES: Final[Mapping[str, tuple[type[CoordinationError], str]]] = {
     "protocol": (ProtocolError, "check that both sides are tenure nodes or clients of compatible versions"),
@@ -75,10 +79,7 @@ _CODES: Final[Mapping[str, tuple[type[CoordinationError], str]]] = {
         AuthenticationError,
         "configure the same secret for this role on both sides; while you change it, list the new and the old one",
     ),
-    "tls": (
-        AuthenticationError,
-        "both sides need TLS, with certificates from one authority (--tls-ca), and a node's must name its host",
-    ),
+    "tls": (AuthenticationError, TLS_HINT),
     "certificate": (AuthenticationError, "issue each node a certificate that is valid for the host in its address"),
     "cluster": (AuthenticationError, "check the addresses; the two sides belong to different clusters"),
     "duplicate": (AuthenticationError, "give each node its own address, and list each address once"),

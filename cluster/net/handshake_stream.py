@@ -21,9 +21,9 @@ _TLS_HELLO: Final = 0x1603
 _numbers: Final = itertools.count(1)
 
 
-def session_to(address: Address, tls: Credentials | None, server_name: str | None = None) -> TlsSession | None:
-    """Return a TLS session for connecting to ``address``, or None without TLS. Unix sockets never use TLS."""
-    return None if tls is None or address.is_unix else tls.dialing(server_name or address.host)
+def session_to(address: Address, tls: Credentials | None) -> TlsSession | None:
+    """Return a TLS session for connecting to a peer, or None without TLS. Unix sockets never use TLS."""
+    return None if tls is None or address.is_unix else tls.dialing(address.host)
 
 
 class HandshakeStream(Stream):

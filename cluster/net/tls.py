@@ -1,8 +1,8 @@
 """TLS without I/O: converts between encrypted socket data and plaintext.
 
-Both sides present a certificate from a trusted authority. The dialer checks that the other certificate is valid for the
-host that it dialed. A node checks the host name only for peers (see ``names``), because clients have no fixed host. TLS
-1.2 is the minimum version. Sessions are never resumed, so every connection is verified against the current
+Both sides present a certificate from a trusted authority. Peers check that each other's certificate is valid for its
+host (see ``names``), and ``node_identity.py`` has the check that clients make. A client's certificate needs no name.
+TLS 1.2 is the minimum version. Sessions are never resumed, so every connection is verified against the current
 certificates.
 """
 
@@ -16,13 +16,13 @@ import math
 import os
 import ssl
 import weakref
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from datetime import datetime, timezone
 from pathlib import Path
 from typing import Any, Final
 
-from tenure.cluster.net.certificates import Certificate, read_certificates, with_authority
+from tenure.cluster.net.certificates import Certificate, chain_in_use, read_certificates
 from tenure.runtime import logs
 from tenure.runtime.env import Timers, boot_clock
 from tenure.runtime.errors import UsageError
@@ -34,8 +34,12 @@ RELOAD_INTERVAL_S: Final = 1.0
 WATCH_INTERVAL_S: Final = 60.0
 # How often the warning about a certificate's expiry is repeated.
 WARNING_INTERVAL_S: Final = 3600.0
+# Files that are replaced one by one do not match for a moment, so a failed reload is reported only after this long.
+RELOAD_PATIENCE_S: Final = 5.0
 FILE_MAX_BYTES: Final = 4 << 20
 _HANDSHAKE_ROUND_TRIPS_MAX: Final = 3
+# OpenSSL's X509_V_ERR_INVALID_PURPOSE.
+_INVALID_PURPOSE: Final = 26
 
 # Feed OpenSSL one TLS record's worth of data at a time, because it never shrinks a connection's buffers.
 _PIECE: Final = 1 << 14
@@ -74,6 +78,10 @@ def _context(files: Tls, protocol: ssl._SSLMethod) -> ssl.SSLContext:
     context = ssl.SSLContext(protocol)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.verify_mode = ssl.CERT_REQUIRED
+    # OpenSSL can check only one name, so the session does that.
+    context.check_hostname = False
+    # Trust an intermediate authority without its root, which also signs for others.
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     # Disable session tickets, so that a session started with an old certificate cannot be resumed.
     context.options |= ssl.OP_NO_TICKET | ssl.OP_NO_RENEGOTIATION
     try:
@@ -137,32 +145,55 @@ class _Contexts:
         # Hash first, so that a change during loading is seen as another change.
         self.digest = _digest(files)
         self.dialing = _context(files, ssl.PROTOCOL_TLS_CLIENT)
-        self.dialing.hostname_checks_common_name = False
-        # OpenSSL can check only one name, so with shared names the session does the check.
-        self.dialing_any_name = _context(files, ssl.PROTOCOL_TLS_CLIENT)
-        self.dialing_any_name.check_hostname = False
         self.accepting = _context(files, ssl.PROTOCOL_TLS_SERVER)
         self.accepting.num_tickets = 0
         self._presenting = _context(files, ssl.PROTOCOL_TLS_CLIENT)
-        self._presenting.check_hostname = False
         self._presenting.verify_mode = ssl.CERT_NONE
-        self.chain = with_authority(
+        self.chain = chain_in_use(
             read_certificates(files.cert, _read_file("cert", files.cert)),
             read_certificates(files.ca, _read_file("ca", files.ca)),
         )
+        self._verified: dict[ssl.SSLContext, Any] = {}
 
-    def rejection(self) -> str:
-        """Return why a node with the same authorities would reject this certificate now, or an empty string."""
-        there = ssl.MemoryBIO()
-        back = ssl.MemoryBIO()
-        ends = (self._presenting.wrap_bio(back, there), self.accepting.wrap_bio(there, back, server_side=True))
+    def rejection(self, *, is_node: bool, hosts: list[str]) -> str:
+        """Return why a node with the same authorities would reject this certificate now, or an empty string.
+
+        If there are ``hosts``, it must be valid for one of them.
+        """
+        now = datetime.now(timezone.utc)
+        for each in self.chain:
+            which = "it" if each is self.chain[0] else f"its authority in {each.path}"
+            if now > each.not_after:
+                return f"{which} has expired, at {each.not_after:%Y-%m-%d %H:%M:%S} UTC"
+            if now < each.not_before:
+                return f"{which} is not valid before {each.not_before:%Y-%m-%d %H:%M:%S} UTC"
+        usage = "clientAuth"
         try:
+            certificate = self._verify(self._presenting)
+            if is_node:
+                usage = "serverAuth"
+                self._verify(self.dialing)
+        except ssl.SSLCertVerificationError as error:
+            if error.verify_code == _INVALID_PURPOSE:
+                return f"its key usage does not allow {usage}"
+            return f"it is not valid according to the CA file: {error.verify_message}"
+        except ssl.SSLError as error:
+            return _describe_reason(error)
+        if hosts and not _names_any(certificate, hosts):
+            return _not_valid_for(hosts)
+        return ""
+
+    def _verify(self, dialing: ssl.SSLContext) -> Any:
+        """Shake hands with ourselves, unless that has succeeded before, and return the certificate. Raises SSLError."""
+        if dialing not in self._verified:
+            there = ssl.MemoryBIO()
+            back = ssl.MemoryBIO()
+            ends = (dialing.wrap_bio(back, there), self.accepting.wrap_bio(there, back, server_side=True))
             for end in ends * _HANDSHAKE_ROUND_TRIPS_MAX:
                 with contextlib.suppress(ssl.SSLWantReadError):
                     end.do_handshake()
-        except ssl.SSLError as error:
-            return getattr(error, "verify_message", None) or _describe_reason(error)
-        return ""
+            self._verified[dialing] = ends[1].getpeercert()
+        return self._verified[dialing]
 
 
 class Credentials:
@@ -172,9 +203,10 @@ class Credentials:
 
     Attributes:
         shared_names: a certificate that is valid for one of these DNS names is accepted for any node.
+        own_host: the host at which other nodes reach this one, or an empty string if that is unknown or there are none.
     """
 
-    def __init__(self, files: Tls) -> None:
+    def __init__(self, files: Tls, *, is_node: bool = False) -> None:
         """Load the files. Raises UsageError, whose message names the file but never includes key material."""
         if not isinstance(files, Tls):
             raise UsageError(
@@ -186,17 +218,32 @@ class Credentials:
         self._files = Tls(*(str(Path(os.fsdecode(path)).absolute()) for path in (files.cert, files.key, files.ca)))
         self._checked_at = boot_clock()
         self._warned_at = -math.inf
-        self._problem = ""
+        self._is_node = is_node
+        self._reload_failure = ""
+        self._failing_since = math.inf
         self._watched_on: weakref.WeakSet[Timers] = weakref.WeakSet()
         self.shared_names: frozenset[str] = frozenset()
+        self.own_host = ""
 
-    def dialing(self, host: str) -> TlsSession:
-        """Return a session for connecting to ``host``. The other side's certificate must be valid for that host."""
-        contexts = self._current()
-        return TlsSession(contexts.dialing_any_name if self.shared_names else contexts.dialing, host, self.shared_names)
+    def dialing(self, host: str, *, check_name: bool = True) -> TlsSession:
+        """Return a session for connecting to ``host``. Without ``check_name``, the caller must check who responds."""
+        return TlsSession(self._current().dialing, host, self.shared_names, check_name=check_name)
 
     def accepting(self) -> TlsSession:
         return TlsSession(self._current().accepting, None, self.shared_names)
+
+    def is_own_authority(self, der: bytes | None) -> bool:
+        """Return whether this is our own certificate, and self-signed. Its holder could issue one for any name."""
+        return any(each.der == der and each.is_issued_by(each) for each in self._contexts.chain[:1])
+
+    def problem(self) -> str:
+        """Return why nodes reject the certificate that is in use, or an empty string."""
+        return self._rejection(self._current())
+
+    def _rejection(self, contexts: _Contexts) -> str:
+        hosts = [self.own_host, *sorted(self.shared_names)] if self.own_host else []
+        reason = contexts.rejection(is_node=self._is_node, hosts=hosts)
+        return reason and f"the certificate in {self._files.cert} cannot be used, because {reason}"
 
     def status(self) -> dict[str, Any]:
         """Return the fields about the certificate for a node's status."""
@@ -204,7 +251,11 @@ class Credentials:
         first = _most_urgent(self._current().chain, now)
         if first is None:
             return {}
+        problem = self.problem()
+        if not problem and boot_clock() - self._failing_since >= RELOAD_PATIENCE_S:
+            problem = f"the previous certificate stays in use only until a restart, and {self._reload_failure}"
         return {
+            "certificate_problem": problem,
             "certificate_file": first.path,
             "certificate_expires_at": int(first.not_after.timestamp()),
             "certificate_expiring": first.is_expiring(now),
@@ -237,9 +288,10 @@ class Credentials:
         if boot_clock() - self._checked_at >= RELOAD_INTERVAL_S:
             self._checked_at = boot_clock()
             problem = self._reload()
-            if problem and problem != self._problem:
+            if problem and problem != self._reload_failure:
                 logger.warning("tls.reload_failed reason=%s hint=the previous certificates remain in use", problem)
-            self._problem = problem
+            self._reload_failure = problem
+            self._failing_since = min(self._failing_since, self._checked_at) if problem else math.inf
         return self._contexts
 
     def _reload(self) -> str:
@@ -254,8 +306,8 @@ class Credentials:
         except UsageError as error:
             return error.detail
         # Files that load may still be incomplete: an intermediate certificate or the new authority may be missing.
-        if (rejection := contexts.rejection()) and not self._contexts.rejection():
-            return f"tls cert {files.cert!r} is not valid according to ca {files.ca!r}: {rejection}"
+        if (rejection := self._rejection(contexts)) and not self._rejection(self._contexts):
+            return rejection
         self._contexts = contexts
         self._warned_at = -math.inf
         logger.info("tls.reloaded cert=%s", files.cert)
@@ -274,7 +326,10 @@ class TlsSession:
             that its certificate was rejected, and ``receive`` raises at that point.
     """
 
-    def __init__(self, context: ssl.SSLContext, host: str | None, shared_names: frozenset[str]) -> None:
+    def __init__(
+        self, context: ssl.SSLContext, host: str | None, shared_names: frozenset[str], *, check_name: bool = False
+    ) -> None:
+        self._check_name = check_name
         self._shared_names = shared_names
         self._context = context
         self._host = host
@@ -353,9 +408,8 @@ class TlsSession:
             return False
         except ssl.SSLError as error:
             raise TlsFailure(_describe_reason(error)) from None
-        if self._host is not None and not self._context.check_hostname and not self.names(self._host):
-            wanted = " or ".join(map(repr, dict.fromkeys([self._host, *sorted(self._shared_names)])))
-            raise TlsFailure(f"the other side's certificate was rejected: it is not valid for {wanted}")
+        if self._host is not None and self._check_name and not self.names(self._host):
+            raise TlsFailure(self.mismatch(self._host))
         self._binding = tls.get_channel_binding(BINDING) or b""
         if not self._binding:
             raise TlsFailure("the TLS library gives no channel binding, so a man in the middle could not be detected")
@@ -388,12 +442,33 @@ class TlsSession:
 
     def names(self, host: str) -> bool:
         """Return whether the other side's certificate is valid for ``host`` (a name or address) or a shared name."""
-        certificate: Any = self._open().getpeercert() or {}
-        return any(
-            _matches(kind, value, name)
-            for kind, value in certificate.get("subjectAltName", ())
-            for name in (host, *self._shared_names)
-        )
+        return _names_any(self._open().getpeercert(), (host, *self._shared_names))
+
+    def mismatch(self, host: str) -> str:
+        """Return the message for a host that the other side's certificate does not name."""
+        reason = _not_valid_for([host, *sorted(self._shared_names)])
+        return f"the other side's certificate was rejected: host name or IP address mismatch, {reason}"
+
+    def certificate(self) -> bytes | None:
+        """Return the other side's certificate in DER format."""
+        return self._open().getpeercert(binary_form=True)
+
+    def dns_names(self) -> list[str]:
+        """Return the DNS names in the other side's certificate, except for wildcards."""
+        names = _alternative_names(self._open().getpeercert())
+        return [value for kind, value in names if kind == "DNS" and "*" not in value]
+
+
+def _alternative_names(certificate: Any) -> list[tuple[str, str]]:
+    return list((certificate or {}).get("subjectAltName", ()))
+
+
+def _names_any(certificate: Any, hosts: Iterable[str]) -> bool:
+    return any(_matches(kind, value, host) for host in hosts for kind, value in _alternative_names(certificate))
+
+
+def _not_valid_for(hosts: Iterable[str]) -> str:
+    return f"it is not valid for {' or '.join(map(repr, dict.fromkeys(hosts)))}"
 
 
 def _pieces(data: bytes) -> Iterator[memoryview]:

@@ -195,6 +195,7 @@ class NodeStatus(NamedTuple):
     certificate_file: str = ""
     certificate_expires_at: int | None = None
     certificate_expiring: bool | None = None
+    certificate_problem: str = ""
 
     # The replica.
     report: Report = Report()

@@ -36,7 +36,7 @@ from tenure.cluster.replica.survivor import Survivor
 from tenure.cluster.server.context import Handlers
 from tenure.cluster.storage import Meta, Storage
 from tenure.runtime import logs
-from tenure.runtime.errors import CoordinationError, Unavailable
+from tenure.runtime.errors import AuthenticationError, CoordinationError, Unavailable
 from tenure.runtime.text import program
 
 logger = logs.Logger(__name__)
@@ -83,7 +83,7 @@ class Replica(NodeOwner):
         self.env = env
         self.config = config
         self.processes = processes
-        self.tls = None if config.tls is None else Credentials(config.tls)
+        self.tls = None if config.tls is None else Credentials(config.tls, is_node=True)
         self.node: Node | None = None
         self.failure: CoordinationError | None = None
         self.directory = DataDirectory(env, config)
@@ -156,6 +156,7 @@ class Replica(NodeOwner):
             self.storage.check_in_place()
             self.directory.prepare(self.processes.state)
             self.directory.listen = await self._scout.where_to_listen(self.config.listen)
+            self._note_host()
             await self._start_node()
             (await self.running()).continue_from(self.processes.state.observations)
             if self.config.metrics is not None:
@@ -276,8 +277,15 @@ class Replica(NodeOwner):
         await self._scout.discover()
         await self.running()
         self.directory.choose_address(self._scout.listed)
+        self._note_host()
         self.update()
         await self.running()
+
+    def _note_host(self) -> None:
+        """The certificate must name this host or a name in discovery, so check it once both are known."""
+        knows_names = self.config.discover is None or bool(self._scout.listed)
+        if self.tls is not None and knows_names and self.directory.is_placed and not self.config.single:
+            self.tls.own_host = self.directory.address.host
 
     def _allow_elections(self) -> None:
         self._has_looked = True
@@ -305,7 +313,7 @@ class Replica(NodeOwner):
         has_nothing_to_protect = forming.has_nothing_to_protect(me, survey)
         self._found_no_group = has_nothing_to_protect and survey.is_complete
         if self._no_group.lasts(has_nothing_to_protect, FORM_AFTER_S):
-            self.processes.publish(rollout_ready=True)
+            self._let_rollout_continue()
         if decision.adopt is not None:
             # Founders that cannot see this group must not rely on this replica's earlier agreement.
             self._sees = b""
@@ -404,6 +412,8 @@ class Replica(NodeOwner):
     def _wait(self, why: CoordinationError | None) -> None:
         """Record why the replica is waiting, and warn if the wait lasts, even if its details keep changing."""
         self._news.wake()
+        # The errors of the other replicas cannot say what is wrong with this one's certificate.
+        why = self._certificate_problem() or why
         if why is None:
             self._waiting = None
             self._warn_at = inf
@@ -505,7 +515,12 @@ class Replica(NodeOwner):
             awaits_stored_group = self.meta.cluster_id == stored_id and self.directory.mismatch() is None
             # Beside a group that may be working, going on would stop its next voter.
             if awaits_stored_group and self.env.clock() - self._group_down_since >= self.config.replace_after_s:
-                self.processes.publish(rollout_ready=True)
+                self._let_rollout_continue()
+            if unusable := self._certificate_problem():
+                self._wait(unusable)
+                self.processes.publish(problem=unusable)
+                await sleep(self.env, LOOK_S)
+                continue
             problem = self.problem()
             if problem is None:
                 # A static group gives this replica no vote, so it would not survive the rest of the rollout.
@@ -516,6 +531,16 @@ class Replica(NodeOwner):
             elif str(problem) != str(self.processes.state.problem):
                 self.processes.publish(problem=problem)
             await self._news.sleep(LOOK_S if self.directory.is_managed else READY_POLL_S)
+
+    def _let_rollout_continue(self) -> None:
+        if self._certificate_problem() is None:
+            self.processes.publish(rollout_ready=True)
+
+    def _certificate_problem(self) -> CoordinationError | None:
+        """Such a replica may get connections in one direction, but two of them cannot connect at all."""
+        if self.tls is None or not (problem := self.tls.problem()):
+            return None
+        return AuthenticationError(problem, "replace the files; the node reads them again without a restart")
 
     def problem(self) -> CoordinationError | None:
         """Return why a replica that has just started would not have taken its place now."""

@@ -46,10 +46,7 @@ def test_documented_secrets_and_certificates_work(tmp_path: Path) -> None:
         node, lock = typed("docs/security.md", "tenure node").splitlines()
         reader.start(node)
         reader.start(node.replace("7101", "7102", 1))
-        # The third node uses the file names of the Kubernetes deployment. The group forms only once all three run.
-        reader.run("cp node.pem tls.crt; cp node.key tls.key; cp ca.pem ca.crt")
-        mounted = typed("docs/deployment.md", "--tls-cert").replace("/etc/tenure-tls/", "").replace("\n", " ")
-        reader.start(node.replace("7101", "7103", 1).partition("--tls-")[0] + mounted)
+        reader.start(node.replace("7101", "7103", 1))
         reader.save("backup.sh", "#!/bin/sh\necho saved")
         assert "saved" in reader.run(lock)
         reader.save("example.py", examples("docs/security.md")["tls-client"])

@@ -2,9 +2,16 @@
 
 from __future__ import annotations
 
+import os
+import socket
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import astuple
 from datetime import datetime, timedelta, timezone
 from pathlib import Path
+from typing import Any
 
+import pytest
 import trustme
 from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
@@ -13,15 +20,16 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from tenure.cluster.net.tls import Tls
 
 HOST = "127.0.0.1"
+NAMES = ("tls.crt", "tls.key", "ca.crt")
 
 
 class Authority:
-    """A certificate authority that keeps its files in ``directory``."""
+    """A certificate authority that keeps its files in ``directory``. With a ``parent``, it is an intermediate one."""
 
-    def __init__(self, directory: Path, name: str = "ours") -> None:
+    def __init__(self, directory: Path, name: str = "ours", parent: Authority | None = None) -> None:
         self._directory = directory
         self._name = name
-        self._authority = trustme.CA()
+        self._authority: trustme.CA = trustme.CA() if parent is None else parent._authority.create_child_ca()
         self.ca = directory / f"{name}-ca.pem"
         self._authority.cert_pem.write_to_path(self.ca)
 
@@ -64,6 +72,31 @@ class Authority:
         new = builder.sign(self._authority._private_key, SHA256())
         Path(files.cert).write_bytes(new.public_bytes(Encoding.PEM))
         return files
+
+
+def mount(directory: Path, files: Tls) -> Tls:
+    """Publish the files as Kubernetes does, by swapping a symbolic link to their directory."""
+    version = directory / f"..{time.monotonic_ns()}"
+    version.mkdir(parents=True)
+    for name, source in zip(NAMES, astuple(files), strict=True):
+        (version / name).write_bytes(Path(source).read_bytes())
+        if not (directory / name).is_symlink():
+            (directory / name).symlink_to(f"..data/{name}")
+    (directory / "..new").symlink_to(version.name)
+    os.replace(directory / "..new", directory / "..data")
+    return Tls(*(str(directory / name) for name in NAMES))
+
+
+def resolve_names(monkeypatch: pytest.MonkeyPatch, names: Mapping[str, Sequence[str]]) -> None:
+    """Add DNS records for this process. Later changes of ``names`` take effect too."""
+    real = socket.getaddrinfo
+
+    def getaddrinfo(host: str, *args: Any, **kwargs: Any) -> list[Any]:
+        if not (addresses := names.get(host, [host])):
+            raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+        return [found for address in addresses for found in real(address, *args, **kwargs)]
+
+    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
 
 
 def options(tls: Tls) -> list[str]:

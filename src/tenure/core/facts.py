@@ -16,6 +16,7 @@ class NodeFacts:
         delay_ms, delayed_s: by how much the application's threads delay each of its steps, and for how long they have.
         disk_free_bytes: None if the node has no disk.
         expiring_certificate: the file and the Unix time of its expiry, if a certificate is due for renewal.
+        certificate_problem: why its certificate or its renewed files cannot be used, or an empty string.
         waiting: why it has no leader, or an empty string.
         zone: its failure domain, which is its machine by default.
         running_s: how long its replica has been running.
@@ -30,6 +31,7 @@ class NodeFacts:
     disk_free_bytes: int | None = None
     disk_total_bytes: int = 0
     expiring_certificate: tuple[str, float] | None = None
+    certificate_problem: str = ""
     waiting: str = ""
     zone: str = ""
     running_s: float = 0.0
@@ -49,7 +51,8 @@ class GroupFacts:
         leaderless_s: how long there has been no leader, or None if there is a quorum.
         silent_s: for each voter, how long it has not responded to the leader. Empty without a quorum.
         refusals: for each node that is running but fails the handshake, the reason and the remedy.
-        locked_out: without a quorum, the same for each node that refuses the secret or certificate of this check.
+        locked_out: the same for each node that refuses the secret or certificate of this check.
+        tls_failures: the reason, for those of them with which TLS itself fails.
         second_group: an address at which there is another group, or an empty string.
     """
 
@@ -65,6 +68,7 @@ class GroupFacts:
     silent_s: Mapping[str, float] = field(default_factory=dict)
     refusals: Mapping[str, str] = field(default_factory=dict)
     locked_out: Mapping[str, str] = field(default_factory=dict)
+    tls_failures: Mapping[str, str] = field(default_factory=dict)
     replace_after_s: float = 0.0
     second_group: str = ""
 

@@ -60,6 +60,7 @@ def backend_problems(promises: Promises, facts: BackendFacts) -> list[Problem]:
     if (group := facts.group) is not None:
         for rule in (_second_group, _no_quorum, _missing_voters, _too_few_voters, _static_group, _zones, _nodes):
             found += rule(group)
+        found += _certificates(group)
     found.sort(key=lambda each: (BACKEND_KINDS.index(each.kind), each.address))
     return [
         problem("backend", each.address or promises.store, each.kind, moment(facts.now - each.for_s), each.message)
@@ -128,7 +129,8 @@ def _no_quorum(group: GroupFacts) -> Iterator[_Found]:
         addresses = sorted(group.locked_out)
         message = (
             f"The secret or certificate differs from that of {', '.join(addresses)}, where the Raft group may still "
-            f"be running. Undo any recent change of it. The error was: {group.locked_out[addresses[0]]}."
+            f"be running. Undo any recent change of it, or renew it if it has expired. "
+            f"The error was: {group.locked_out[addresses[0]]}."
         )
         yield _Found("no_quorum", message, group.leaderless_s)
         return
@@ -261,11 +263,21 @@ def _nodes(group: GroupFacts) -> Iterator[_Found]:
         if votes and node.delayed_s > STALLING_S:
             message = f"Busy threads of its application delay node {address} by {node.delay_ms} ms at each step."
             yield _Found("node_stalling", f"{message} Pass node_process=True to tenure.join.", node.delayed_s, address)
-        if node.expiring_certificate is not None:
+
+
+def _certificates(group: GroupFacts) -> Iterator[_Found]:
+    # Open connections outlast a certificate, so the leader may still hear from a node that nobody can connect to.
+    for address, reason in group.tls_failures.items():
+        message = f"New connections to node {address} fail: {reason}. Renew or correct that certificate."
+        yield _Found("certificate_expiring", message, address=address)
+    for node in group.nodes:
+        if node.certificate_problem:
+            message = f"On node {node.address}, {node.certificate_problem}. Replace the files."
+            yield _Found("certificate_expiring", message, address=node.address)
+        elif node.expiring_certificate is not None:
             file, expires_at = node.expiring_certificate
-            yield _Found(
-                "certificate_expiring",
-                f"Node {address} uses a certificate in {file} that is valid only until {utc(expires_at)}, and new "
-                "connections fail after that. Replace the files, or if you have, search its log for tls.reload_failed.",
-                address=address,
+            message = (
+                f"Node {node.address} uses a certificate in {file} that is valid only until {utc(expires_at)}, and new "
+                "connections fail after that. Replace the files."
             )
+            yield _Found("certificate_expiring", message, address=node.address)

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import os
 import time
-from dataclasses import astuple
 from datetime import datetime, timedelta, timezone
 from pathlib import Path
+from unittest.mock import ANY
 
 import pytest
 import trustme
+from cryptography.x509.oid import ExtendedKeyUsageOID
 
 import tenure
 from tenure.cluster.net.tls import Credentials, Tls, TlsFailure
@@ -18,24 +18,9 @@ from tests.cluster.net.support import run, shake_hands
 from tests.cluster.support_metrics import MeteredGroup
 from tests.health.support import await_problems
 from tests.support import eventually
-from tests.support.certificates import HOST, Authority, options
+from tests.support.certificates import HOST, NAMES, Authority, mount, options
 
 pytestmark = pytest.mark.shows("L6")
-
-NAMES = ("tls.crt", "tls.key", "ca.crt")
-
-
-def mount(directory: Path, files: Tls) -> Tls:
-    """Publish the files as Kubernetes does, by swapping a symbolic link to their directory."""
-    version = directory / f"..{time.monotonic_ns()}"
-    version.mkdir(parents=True)
-    for name, source in zip(NAMES, astuple(files), strict=True):
-        (version / name).write_bytes(Path(source).read_bytes())
-        if not (directory / name).is_symlink():
-            (directory / name).symlink_to(f"..data/{name}")
-    (directory / "..new").symlink_to(version.name)
-    os.replace(directory / "..new", directory / "..data")
-    return Tls(*(str(directory / name) for name in NAMES))
 
 
 @pytest.fixture
@@ -143,6 +128,7 @@ def test_warning_period_depends_on_lifetime(age_days: float, left_days: float, e
         "certificate_file": str(path),
         "certificate_expires_at": int(end.timestamp()),
         "certificate_expiring": expiring,
+        "certificate_problem": "" if left_days > 0 else ANY,
     }
 
 
@@ -175,3 +161,70 @@ def test_expiry_is_logged_without_new_connections(
 
     run(work)
     assert caplog.text.count("tls.expiring") == 1
+
+
+@pytest.mark.quick
+@pytest.mark.shows("P19")
+def test_intermediate_authority_is_trusted_without_its_root(tmp_path: Path) -> None:
+    root = Authority(tmp_path, "root")
+    ours = Authority(tmp_path, "ours", root)
+    node = Credentials(ours.issue("node", HOST))
+    shake_hands(node, node)
+    for other in (root, Authority(tmp_path, "another-team", root)):
+        stranger = Credentials(other.issue("node", HOST, ca=root.ca))
+        for dialer, acceptor in ((stranger, node), (node, stranger)):
+            with pytest.raises(TlsFailure, match="certificate was rejected"):
+                shake_hands(dialer, acceptor)
+
+
+@pytest.mark.quick
+def test_retired_certificate_in_the_file_is_not_reported(tmp_path: Path) -> None:
+    authority = Authority(tmp_path)
+    new, old = authority.issue("new", HOST), authority.issue("old", HOST, ends_in=timedelta(days=-1))
+    Path(new.cert).write_bytes(Path(new.cert).read_bytes() + Path(old.cert).read_bytes())
+    status = Credentials(new, is_node=True).status()
+    assert (status["certificate_expiring"], status["certificate_problem"]) == (False, "")
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("trusted", ["root", "both"])
+def test_expiring_intermediate_is_reported_beside_a_successor_with_its_name(
+    trusted: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    root = Authority(tmp_path, "root")
+    monkeypatch.setattr(trustme, "random_text", lambda: "same")
+    new = Authority(tmp_path, "new", root)
+    monkeypatch.setattr(trustme, "DEFAULT_EXPIRY", datetime.now(timezone.utc) + timedelta(days=5))
+    old = Authority(tmp_path, "old", root)
+    (tmp_path / "both-ca.pem").write_bytes(old.ca.read_bytes() + new.ca.read_bytes())
+    for authority in (old, new):
+        status = Credentials(authority.issue("node", HOST, ca=tmp_path / f"{trusted}-ca.pem")).status()
+        assert status["certificate_expiring"] is (authority is old)
+
+
+@pytest.mark.quick
+@pytest.mark.shows("P20")
+@pytest.mark.usefixtures("no_delay")
+@pytest.mark.parametrize("reason", ["allow clientAuth", "allow serverAuth", "not valid for", "has expired", "CA file"])
+def test_unusable_certificate_is_explained_and_never_replaces_a_good_one(
+    reason: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ours = Authority(tmp_path)
+    good = ours.issue("good", HOST)
+    bad = {
+        "allow clientAuth": ours.restrict(ours.issue("server", HOST), ExtendedKeyUsageOID.SERVER_AUTH),
+        "allow serverAuth": ours.restrict(ours.issue("client", HOST), ExtendedKeyUsageOID.CLIENT_AUTH),
+        "not valid for": ours.issue("elsewhere", "10.9.8.7"),
+        "has expired": ours.issue("expired", HOST, ends_in=timedelta(days=-1)),
+        "CA file": Authority(tmp_path, "other").issue("node", HOST, ca=ours.ca),
+    }[reason]
+    running = Credentials(mount(tmp_path / "node", good), is_node=True)
+    restarted = Credentials(mount(tmp_path / "node", bad), is_node=True)
+    running.own_host = restarted.own_host = HOST
+    assert reason in restarted.problem()
+    shake_hands(running, running)
+    assert not running.status()["certificate_problem"]
+    monkeypatch.setattr("tenure.cluster.net.tls.RELOAD_PATIENCE_S", 0.0)
+    assert reason in running.status()["certificate_problem"]
+    mount(tmp_path / "node", good)
+    assert [each.status()["certificate_problem"] for each in (running, restarted)] == ["", ""]

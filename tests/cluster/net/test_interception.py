@@ -79,7 +79,7 @@ async def relay_to(node: Node, tls: Credentials | None = None) -> AsyncIterator[
     at = Address.parse(node.address)
 
     async def serve(from_client: asyncio.StreamReader, to_client: asyncio.StreamWriter) -> None:
-        context = None if tls is None else tls._contexts.dialing_any_name
+        context = None if tls is None else tls._contexts.dialing
         from_node, relay.to_node = await asyncio.open_connection(at.host, at.port, ssl=context)
         await asyncio.gather(relay.forward(from_client, relay.to_node), relay.forward(from_node, to_client))
 

@@ -25,7 +25,7 @@ from tenure.cluster.protocol.limits import PROTOCOL_VERSION, TLS_HANDSHAKE_MAX_B
 from tenure.runtime.address import Address
 from tenure.runtime.errors import AuthenticationError, CoordinationError, UsageError
 from tests.cluster.net.support import SECRET, Node, Raw, addresses, client, formed, mesh, run, shake_hands, until
-from tests.support.certificates import HOST, Authority, options
+from tests.support.certificates import HOST, Authority, options, resolve_names
 
 BIG = 300_000
 
@@ -357,6 +357,29 @@ def test_shared_name_is_accepted_for_any_node(ours: Authority) -> None:
         connection.close()
         for node in nodes:
             await node.stop()
+
+    run(work)
+
+
+@pytest.mark.shows("P18")
+def test_name_in_the_certificate_counts_only_where_it_resolves_to(
+    ours: Authority, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    names = {"shop": ["10.9.8.7"]}
+    resolve_names(monkeypatch, names)
+
+    async def work(env: RealEnv) -> None:
+        # Clients may share a certificate, so having the same one proves nothing.
+        shared = Credentials(ours.issue("shared", "shop"))
+        (node,) = await mesh(env, 1, tls=shared)
+        with pytest.raises(AuthenticationError, match=f"not valid for '{HOST}'"):
+            await opened(env, node, shared)
+        await until(lambda: node.ends, "the client hangs up")
+        await node.stop()
+        names["shop"].append(HOST)
+        (node,) = await mesh(env, 1, tls=shared)
+        await is_served(env, node, Credentials(ours.issue("operator")))
+        await node.stop()
 
     run(work)
 
