@@ -180,7 +180,7 @@ class NodeConfig:
             )
 
 
-def election(name: str) -> tuple[float, float, float]:
+def election_timing(name: str) -> tuple[float, float, float]:
     """Return the timing preset with this name from ``ELECTIONS``. Raises UsageError for an unknown name."""
     if name not in ELECTIONS:
         raise UsageError(f"unknown election preset {name!r}", f"choose one of {', '.join(ELECTIONS)}")
@@ -239,12 +239,12 @@ def node_config(
     tls: Tls | None,
     insecure: bool,
     advertise: str | None,
-    election_preset: str,
+    election: str,
     metrics: str | None,
     metrics_names: Iterable[str],
 ) -> NodeConfig:
     """Build a ``NodeConfig`` from the arguments of ``join``. Raises UsageError if they are invalid."""
-    shortest_s, longest_s, heartbeat_s = election(election_preset)
+    shortest_s, longest_s, heartbeat_s = election_timing(election)
     config = NodeConfig(
         listen=Address.parse(listen, what="listen"),
         peers=_peers(peers),

@@ -59,10 +59,10 @@ def tenure_group(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPa
 @pytest.fixture
 def tenure_coordinator(tenure_group: NodeGroup) -> Iterator[Coordinator]:
     """A coordinator connected to ``tenure_group``. Nodes that an earlier test killed or froze are running again."""
-    import tenure
+    from tenure._connect import open_client
 
     tenure_group.start()
-    coordinator = tenure.connect(tenure_group.endpoints)
+    coordinator = open_client(tenure_group.endpoints)
     yield coordinator
     _end(coordinator)
 

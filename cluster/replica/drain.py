@@ -32,7 +32,6 @@ from tenure.runtime.errors import UsageError
 
 logger = logs.Logger(__name__)
 
-DRAIN_TIMEOUT_S: Final = 20.0
 # A managed group may have to elect a leader and remove several voters, after it has waited for a spare.
 DRAIN_TIMEOUT_MIN_S: Final = SHRINK_AFTER_S + 3.0
 # How long to keep running after the last lease is released, because its worker may still be writing history.

@@ -7,15 +7,15 @@ import concurrent.futures
 import contextlib
 import functools
 import os
-import re
-from collections.abc import Callable, Coroutine, Generator, Iterable, Mapping
+from collections.abc import Callable, Coroutine, Generator, Iterable
 from typing import TYPE_CHECKING, Any, ParamSpec, cast
 
 from tenure._coordinator import AsyncCoordinator, Coordinator
+from tenure._settings import SETTINGS, connect_arguments, is_raft_target
 from tenure.core import arguments
 from tenure.core.backend import TIMEOUT_S
 from tenure.runtime import logs
-from tenure.runtime.errors import UsageError
+from tenure.runtime.errors import Unavailable, UsageError
 from tenure.runtime.threads import DaemonThread
 from tenure.stores import lookup
 
@@ -29,41 +29,6 @@ log = logs.Logger(__name__)
 P = ParamSpec("P")
 
 
-def is_raft_target(target: object) -> bool:
-    """Return whether a connection target refers to Raft nodes, rather than to a store or ``"local"``.
-
-    Raises UsageError for a malformed URL. The message does not include the URL, because it may contain a password.
-    """
-    if not isinstance(target, str):
-        return True
-    if lookup.is_url(target) or target.strip() == "local":
-        return False
-    if re.search("[@=]|://", re.sub("unix:(?!//[^/])[^,]*", "", target)):
-        raise UsageError(
-            "the connection target is not a valid host:port or URL",
-            "pass a URL such as postgresql://user:password@host/database",
-        )
-    return True
-
-
-def two_backends(target: str, group: str) -> UsageError:
-    """Return the error for two settings that conflict. It omits their values, which may contain a password."""
-    return UsageError(
-        f"{target} and {group} are both set, and each selects a backend",
-        f"remove {target} to use the Raft group of {group}, or else remove {group}",
-    )
-
-
-def check_one_backend(environ: Mapping[str, str]) -> None:
-    """Raise UsageError if a client's variables name two backends."""
-    if target := environ.get("TENURE_CONNECT", "").strip():
-        # A standalone node may share its environment with the commands that connect to it.
-        of_node = () if is_raft_target(target) else ("TENURE_LISTEN", "TENURE_PEERS")
-        for variable in ("TENURE_DISCOVER", *of_node):
-            if environ.get(variable, "").strip():
-                raise two_backends("TENURE_CONNECT", variable)
-
-
 def connect(
     target: str | Iterable[str] | object = None,
     *,
@@ -72,11 +37,14 @@ def connect(
     node_id: str | None = None,
     secret: Secret = None,
     tls: Tls | None = None,
-    timeout: arguments.Seconds = TIMEOUT_S,
+    timeout: arguments.Seconds | None = None,
     role: str = "client",
     wait: bool = True,
 ) -> Coordinator:
     """Connect to a store such as PostgreSQL or Redis, or to remote Raft nodes.
+
+    An argument that is left out comes from its ``TENURE_*`` variable, such as ``TENURE_NAMESPACE``, and ``secret`` from
+    the file in ``TENURE_SECRET_FILE``. This never starts a node.
 
     It is safe to call this at import time, before a server forks its workers. Each process starts its own threads and
     connections on first use.
@@ -85,19 +53,17 @@ def connect(
         target: a store URL, ``"local"`` for ``tenure.local()``, or the addresses of Raft nodes
             (``"host:port,host:port"``, ``"unix:/path"``, or a sequence of addresses). List all nodes, because a client
             that knows only one loses its leases when that node fails. A URL may also be an object, such as pydantic's
-            ``PostgresDsn`` or SQLAlchemy's ``engine.url``. Defaults to the environment variable ``TENURE_CONNECT``, in
-            which case ``secret`` and ``tls`` default to ``TENURE_SECRET_FILE`` and ``TENURE_TLS_CERT``, ``_KEY`` and
-            ``_CA``.
-        discover: instead of ``target``, where to find the replicas of a managed Raft group, as for ``join``. If neither
-            is given, it defaults to ``TENURE_DISCOVER``, which must not be set beside ``TENURE_CONNECT``.
+            ``PostgresDsn`` or SQLAlchemy's ``engine.url``. Defaults to ``TENURE_CONNECT``, or else to the group
+            that the variables of ``join`` describe.
+        discover: instead of ``target``, where to find the replicas of a managed Raft group, as for ``join``.
         namespace: separates applications that share a store. Defaults to the one in the URL, or ``"default"``.
         node_id: the label that identifies this lease holder in listings and logs. Defaults to ``hostname:pid``.
             It must differ between replicas, or a strategy takes them for one candidate.
         secret: Raft only. The group's shared secret, or a mapping from roles to secrets, from which the client picks
             the entry for ``role``. While a secret is being changed, pass ``[new, old]`` in its place.
         tls: Raft only. This client's certificate and key, and the certificate authority. By default TLS is off.
-        timeout: seconds (0.001 to 1 day) to wait for the first connection. It is also the default timeout of the
-            coordinator's methods.
+        timeout: seconds (0.001 to 1 day) to wait for the first connection, 5 by default. It is also the default
+            timeout of the coordinator's methods.
         role: ``"client"``, or ``"admin"`` for administrative methods such as ``revoke``. Stores ignore this and rely on
             the database account's permissions.
         wait: if False, return immediately, so that your application can start while the backend is down. Until it is
@@ -108,25 +74,40 @@ def connect(
         have elected a leader yet.
 
     Raises:
-        UsageError: an argument is invalid, or the store's client library is not installed. Nothing was opened.
+        UsageError: an argument or variable is invalid, two of them select different backends, or the store's client
+            library is not installed. Nothing was opened.
         Unavailable: the backend did not respond within ``timeout``.
         AuthenticationError: the store, or every Raft node, rejected the credentials.
         ProtocolError: every address responded, but none of them is a compatible tenure node.
     """
+    given = {
+        "target": lookup.unwrap(target), "discover": discover, "namespace": namespace, "node_id": node_id,
+        "secret": secret, "tls": tls, "timeout": timeout,
+    }  # fmt: skip
+    try:
+        return open_client(**connect_arguments(given, os.environ), role=role, wait=wait)
+    except Unavailable as error:
+        if not SETTINGS["LISTEN"].text_in(os.environ):
+            raise
+        hint = "TENURE_LISTEN is set, but connect() starts no node; call tenure.join() if this program should run one"
+        raise Unavailable(error.detail, hint) from None
+
+
+def open_client(
+    target: object,
+    *,
+    discover: Discover = None,
+    namespace: str | None = None,
+    node_id: str | None = None,
+    secret: Secret = None,
+    tls: Tls | None = None,
+    timeout: arguments.Seconds = TIMEOUT_S,
+    role: str = "client",
+    wait: bool = True,
+) -> Coordinator:
+    """Like ``connect``, but without reading any variable."""
     if node_id is not None:
         arguments.node_id(node_id)
-    target = lookup.unwrap(target)
-    if target is not None and discover is not None:
-        raise UsageError("a target and discover= cannot be used together", "pass only one of them")
-    from_environment = target is None and discover is None
-    if from_environment:
-        check_one_backend(os.environ)
-        target = os.environ.get("TENURE_CONNECT", "").strip()
-        discover = None if target else os.environ.get("TENURE_DISCOVER", "").strip()
-        if not target and not discover:
-            raise UsageError(
-                "TENURE_CONNECT is not set", "set it, or pass a store URL or the addresses of Raft nodes to connect()"
-            )
     if isinstance(target, str) and lookup.is_url(target):
         from tenure.stores import connect as stores
 
@@ -146,26 +127,8 @@ def connect(
         raise UsageError("namespace only applies to stores", "on a Raft group, use for_tenant or prefix your names")
     from tenure.cluster.client.connect import opener
 
-    if from_environment:
-        secret, tls = _credentials(secret, tls)
     addresses = cast("Iterable[str]", target)
     return Coordinator(None, opener(addresses, secret, tls, timeout, role, wait, discover, node_id), node_id)
-
-
-def _credentials(secret: Secret, tls: Tls | None) -> tuple[Secret, Tls | None]:
-    """Return the secret and TLS settings, falling back to the same environment variables as the command line."""
-    from tenure.cluster.net.secrets import read_secrets
-    from tenure.cluster.net.tls import Tls
-
-    if secret is None and (path := os.environ.get("TENURE_SECRET_FILE")):
-        secret = read_secrets(path)
-    files = {name: os.environ.get(name, "") for name in ("TENURE_TLS_CERT", "TENURE_TLS_KEY", "TENURE_TLS_CA")}
-    if tls is None and any(files.values()):
-        for name, file in files.items():
-            if not file:
-                raise UsageError(f"{name} is not set", f"to use TLS, set all of {', '.join(files)}")
-        tls = Tls(*files.values())
-    return secret, tls
 
 
 class Opening(Coroutine[Any, Any, AsyncCoordinator]):

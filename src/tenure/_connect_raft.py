@@ -4,20 +4,19 @@ from __future__ import annotations
 
 import functools
 import inspect
+import os
 from collections.abc import Generator, Iterable, Mapping
 from typing import Any
 
 from tenure._connect import awaitable
 from tenure._coordinator import AsyncCoordinator, Coordinator
+from tenure._settings import CONNECT, Variables, argument, check_one_group, log_misspellings, refuse_namespace
 from tenure.cluster.client.backend import RaftBackend
-from tenure.cluster.config import ELECTIONS, READY_TIMEOUT_S, REPLACE_AFTER_S, node_config
+from tenure.cluster.config import READY_TIMEOUT_S, NodeConfig, node_config
 from tenure.cluster.local import open_local
 from tenure.cluster.net.discovery import Discover
 from tenure.cluster.net.secrets import Secret
-from tenure.cluster.net.secrets import Secrets as Secrets
-from tenure.cluster.net.secrets import read_secrets as read_secrets
 from tenure.cluster.net.tls import Tls as Tls
-from tenure.cluster.replica.drain import DRAIN_TIMEOUT_S
 from tenure.cluster.replica.shared_node import open_shared
 from tenure.cluster.storage import Durability
 from tenure.core.arguments import Seconds, limit_s
@@ -26,31 +25,34 @@ from tenure.runtime.errors import UsageError
 
 
 def join(
-    listen: str,
-    peers: str | Iterable[str] = (),
+    listen: str | None = None,
+    peers: str | Iterable[str] | None = None,
     *,
     discover: Discover = None,
-    voters: int = 3,
-    replace_after: Seconds = REPLACE_AFTER_S,
+    voters: int | None = None,
+    replace_after: Seconds | None = None,
     zone: str | None = None,
     cluster_id: str | None = None,
-    node_process: bool = False,
-    single: bool = False,
+    node_process: bool | None = None,
+    single: bool | None = None,
     data_dir: str | None = None,
-    ephemeral: bool = False,
-    durability: Durability = "fsync",
+    ephemeral: bool | None = None,
+    durability: Durability | None = None,
     node_id: str | None = None,
     secret: Secret = None,
     tls: Tls | None = None,
-    insecure: bool = False,
+    insecure: bool | None = None,
     advertise: str | None = None,
-    election: str = "default",
+    election: str | None = None,
     metrics: str | None = None,
-    metrics_names: Iterable[str] = (),
+    metrics_names: Iterable[str] | None = None,
     ready_timeout: Seconds | None = None,
-    drain_timeout: Seconds = DRAIN_TIMEOUT_S,
+    drain_timeout: Seconds | None = None,
 ) -> Coordinator:
     """Run a node of a Raft group inside this process, and return a coordinator that uses the group.
+
+    An argument that is left out comes from its ``TENURE_*`` variable, such as ``TENURE_LISTEN``, and ``secret`` from
+    the file in ``TENURE_SECRET_FILE``. In production, ``tenure.join()`` therefore needs no arguments.
 
     With ``discover``, the group is *managed*: every replica has the same settings, ``voters`` of them vote, and the
     rest are spares that replace dead and closing voters. With ``peers``, the group is *static*, and its members change
@@ -69,8 +71,9 @@ def join(
         discover: where to find the replicas of a managed group: a ``"name:port"`` whose A and AAAA records are the
             replicas, a list or comma-separated string of such names or addresses, or a function that returns such a
             list. The function runs in a background thread, up to twice a second.
-        voters: how many replicas of a new managed group vote: 3, 5 or 7. Change it later with ``members.resize``.
-        replace_after: seconds (1 to 1 day) after which a spare replaces a voter that does not respond.
+        voters: how many replicas of a new managed group vote: 3 (the default), 5 or 7. Change it later with
+            ``members.resize``.
+        replace_after: seconds (1 to 1 day, 30 by default) after which a spare replaces a silent voter.
         zone: the replica's failure domain, such as an availability zone. The group spreads its voters over the
             zones. Defaults to this host.
         cluster_id: the id that ``tenure status`` shows. With it, the replica uses only that group or one that was
@@ -83,8 +86,8 @@ def join(
             ``./tenure-data/<address>``.
         ephemeral: store nothing on disk. After each start, the node copies the state from the other nodes before it
             votes.
-        durability: ``"fsync"`` keeps the log safe from power failures. ``"process"`` only protects it from a crash of
-            the process.
+        durability: ``"fsync"``, the default, keeps the log safe from power failures. ``"process"`` only protects it
+            from a crash of the process.
         node_id: the label that identifies this lease holder in listings and logs. Defaults to ``hostname:pid``.
             It must differ between replicas, or a strategy takes them for one candidate.
         secret: the secret shared by all nodes and clients, or a mapping with a separate secret for each of ``"peer"``,
@@ -102,49 +105,65 @@ def join(
             default is 0 with ``discover``, and otherwise 30. With 0, your program can start before the other members.
             Until they are running, operations raise ``Unavailable``, and leaders and schedules wait.
         drain_timeout: seconds, from 0 to 1 day. ``close`` keeps the node running for up to this long, to hand its vote
-            to a spare, or while the other nodes need it to finish their work. At least 8 with ``discover``.
+            to a spare, or while the other nodes need it to finish their work. At least 8 with ``discover``, and 20 by
+            default.
 
     Returns:
         A coordinator. Closing it also stops the node, if that runs in this process. If the node fails later, for
         example because the disk is full, the coordinator goes on as a client and the node is restarted.
 
     Raises:
-        UsageError: an argument is invalid, an address or directory cannot be used, or another process uses the
-            directory with different settings. Nothing was started.
+        UsageError: an argument or variable is invalid, two of them select different groups, an address or directory
+            cannot be used, or another process uses the directory with different settings. Nothing was started.
         Unavailable: the replica was not ready within ``ready_timeout``. The message says what it was waiting for.
         AuthenticationError, ProtocolError: no Raft leader was elected, and this node and a member rejected each other,
             for example because their secrets or peer lists differ.
         CoordinationError: the data directory is damaged, or the node had to stop, for example because the disk is full
             or the node was removed from the Raft group.
     """
-    config = node_config(
-        listen, peers, discover=discover, voters=voters, replace_after=replace_after, zone=zone, cluster_id=cluster_id,
-        node_process=node_process, single=single, data_dir=data_dir, ephemeral=ephemeral, durability=durability,
-        secret=secret, tls=tls, insecure=insecure, advertise=advertise, election_preset=election, metrics=metrics,
-        metrics_names=metrics_names,
-    )  # fmt: skip
+    given = {
+        "listen": listen, "peers": peers, "discover": discover, "voters": voters, "replace_after": replace_after,
+        "zone": zone, "cluster_id": cluster_id, "node_process": node_process, "single": single, "data_dir": data_dir,
+        "ephemeral": ephemeral, "durability": durability, "node_id": node_id, "secret": secret, "tls": tls,
+        "insecure": insecure, "advertise": advertise, "election": election, "metrics": metrics,
+        "metrics_names": metrics_names, "drain_timeout": drain_timeout,
+    }  # fmt: skip
+    return open_replica(given, os.environ, ready_timeout)
+
+
+def open_replica(given: Mapping[str, Any], environ: Variables, ready_timeout: Seconds | None) -> Coordinator:
+    """Like ``join``, with these arguments and variables."""
+    config = replica_config(given, environ)
+    node_id = argument("node_id", given, environ)
+    drain_s = limit_s(argument("drain_timeout", given, environ), "drain_timeout")
     if ready_timeout is None:
-        ready_timeout = READY_TIMEOUT_S if discover is None else 0.0
+        ready_timeout = READY_TIMEOUT_S if config.discover is None else 0.0
     ready_timeout_s = limit_s(ready_timeout, "ready_timeout")
-    open_backend = functools.partial(open_shared, config, node_id, limit_s(drain_timeout, "drain_timeout"))
+    open_backend = functools.partial(open_shared, config, node_id, drain_s)
     return Coordinator(open_backend(ready_timeout_s), functools.partial(open_backend, 0.0), node_id)
 
 
-def check_join(arguments: Mapping[str, Any]) -> None:
-    """Raise UsageError if ``join`` would refuse the node that these keyword arguments describe. Nothing is started."""
-    given = {**arguments, "election_preset": arguments["election"]}
-    node_config(**{name: given[name] for name in inspect.signature(node_config).parameters})
-
-
-def election_preset(timeout_s: float) -> str:
-    """Return the value of ``election`` that stands for this election timeout. Raises UsageError if there is none."""
-    names = {shortest_s: name for name, (shortest_s, _, _) in ELECTIONS.items()}
-    if timeout_s not in names:
-        choices = ", ".join(f"{each:g}" for each in names)
+def replica_config(given: Mapping[str, Any], environ: Variables) -> NodeConfig:
+    """Return the node that the arguments of ``join`` and the variables describe. Raises UsageError."""
+    log_misspellings(environ)
+    if argument("listen", given, environ) is None:
         raise UsageError(
-            f"an embedded node cannot have an election timeout of {timeout_s:g} s", f"choose from {choices}"
+            "TENURE_LISTEN is not set, and join() got no address",
+            "on a laptop, set TENURE_LISTEN=127.0.0.1:7101 and TENURE_SINGLE=1; to use TENURE_CONNECT, call connect()",
         )
-    return names[timeout_s]
+    refuse_namespace(environ)
+    check_one_group(given, environ)
+    config = node_config(**{name: argument(name, given, environ) for name in inspect.signature(node_config).parameters})
+    # The variable may be there for the command line, and name this very group.
+    if target := CONNECT.value_in(environ):
+        listed = config.discover if isinstance(config.discover, tuple) else ()
+        nodes = {str(each) for each in (config.listen, config.address, *config.peers, *listed)}
+        if isinstance(target, str) or nodes.isdisjoint(target):
+            raise UsageError(
+                "TENURE_CONNECT selects another backend than the Raft group of join()",
+                "remove the variable, or call connect() to use that backend",
+            )
+    return config
 
 
 def local(*, node_id: str | None = None) -> Coordinator:

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tenure._options import Option, Parser, addresses, count, read_secrets, seconds
+from tenure._options import Parser
+from tenure._settings import Option, addresses, count, read_secrets, seconds
 from tenure.cli import revoke
 from tenure.cluster.net.secrets import SECRETS_FILE_MAX_BYTES
 from tenure.runtime.errors import UsageError

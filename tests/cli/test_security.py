@@ -149,10 +149,12 @@ def test_credentials_can_come_from_environment(secured_group: SecuredGroup, monk
         eventually(lambda: coordinator.status().has_quorum, WITHIN_S)
     with pytest.raises(AuthenticationError, match="different secrets"):
         connect(secret="an argument counts first", timeout=30)
+    connect(secured_group.group.endpoints, timeout=30).close()
+    monkeypatch.delenv("TENURE_SECRET_FILE")
     with pytest.raises(AuthenticationError, match=r"requires a secret.*secret= or --secret-file"):
         connect(secured_group.group.endpoints, tls=secured_group.client, timeout=30)
     monkeypatch.delenv("TENURE_TLS_KEY")
-    with pytest.raises(UsageError, match="TENURE_TLS_KEY is not set"):
+    with pytest.raises(UsageError, match="missing TENURE_TLS_KEY"):
         connect()
 
 

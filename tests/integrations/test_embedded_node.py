@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 import tenure
-from tenure._options import CLIENT, Parser
+from tenure._options import Parser
+from tenure._settings import CLIENT
 from tenure.cluster.client.link import leader_link
 from tenure.cluster.replica import shared_node
 from tenure.integrations._environment import check, connect_as_configured, embeds_node
@@ -145,6 +146,14 @@ def test_short_lived_processes_are_clients(project: Path, tenure_group: NodeGrou
     assert not (project / "node").exists()
 
 
+@pytest.mark.shows("P14")
+def test_command_under_a_lock_reads_the_same_settings(project: Path, tenure_group: NodeGroup) -> None:
+    tenure_group.start()
+    settings = {"PEERS": tenure_group.endpoints, "TIMEOUT": "30"}
+    with Servers(project, files(project, settings, settings, settings), DJANGO_SETTINGS_MODULE="settings") as servers:
+        assert "stock imported" in servers.run("python manage.py tenure lock outer -- python manage.py import_stock")
+
+
 @pytest.mark.quick
 @pytest.mark.parametrize(
     ("settings", "message"),
@@ -212,5 +221,5 @@ def test_local_warns_once(caplog: pytest.LogCaptureFixture) -> None:
 @pytest.mark.shows("M26")
 def test_client_of_two_groups_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TENURE_DISCOVER", "127.0.0.1:1")
-    with pytest.raises(tenure.UsageError, match="PEERS and DISCOVER are both set"):
+    with pytest.raises(tenure.UsageError, match="PEERS and TENURE_DISCOVER are both set"):
         check({"PEERS": "127.0.0.1:2"})

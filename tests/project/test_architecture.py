@@ -33,7 +33,7 @@ LAYERS = {
     "backends": "stores cluster",
     "leases": "core.api",
     "features": "jobs electors strategic recipes observe fencing health",
-    "coordinator": "_coordinator _connect _connect_raft _serve",
+    "coordinator": "_coordinator _connect _connect_raft _serve _settings",
     "public names": "__init__ _version aio errors types",
     "applications": "cli web integrations testing _options __main__ cluster.__main__",
 }
@@ -49,7 +49,9 @@ def may_import(importer: str, module: str) -> bool:
     if order.index(layer_of(module)) > order.index(layer_of(importer)):
         return False
     if module.startswith("tenure.cluster"):
-        return importer.startswith(("tenure.cluster", "tenure._connect", "tenure.cli.group", "tenure.testing"))
+        return importer.startswith(
+            ("tenure.cluster", "tenure._connect", "tenure._settings", "tenure.cli.group", "tenure.testing")
+        )
     if module.startswith("tenure.stores"):
         return importer.startswith("tenure.stores") or layer_of(importer) in ("coordinator", "applications")
     return True

@@ -6,7 +6,8 @@ import argparse
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-from tenure._options import CLIENT, JSON, Option, Parser, open_coordinator
+from tenure._options import Parser, open_coordinator
+from tenure._settings import CLIENT, JSON, Option
 from tenure.cli.main import EXIT_FAILURE, report_problem
 from tenure.cli.output import emit, emit_json, moment, printable, table
 from tenure.core.plain import plain

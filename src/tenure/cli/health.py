@@ -6,7 +6,8 @@ import argparse
 import contextlib
 import math
 
-from tenure._options import CLIENT, JSON, Parser, client_arguments
+from tenure._options import Parser, open_coordinator
+from tenure._settings import CLIENT, JSON
 from tenure.cli.output import emit, emit_json, moment, printable
 from tenure.core.plain import plain
 from tenure.core.problems import Problem
@@ -37,11 +38,10 @@ def declare(parser: Parser) -> None:
 
 def check(args: argparse.Namespace) -> tuple[list[Problem], list[str], float]:
     """Return the problems, the notices, and the seconds left in the backend's grace period."""
-    from tenure._connect import connect
     from tenure.health.backend import backend_notices
     from tenure.health.check import OUTAGES, read_facts
 
-    with connect(args.connect, wait=False, **client_arguments(args)) as coordinator:
+    with open_coordinator(args, wait=False) as coordinator:
         problems = coordinator.problems()
         notices = []
         grants_in_s = 0.0

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import argparse
 
-from tenure._options import CONNECT, LOG_FORMAT, TIMEOUT, Option, Parser, log_level
+from tenure._options import Parser
+from tenure._settings import CONNECT, LOG_FORMAT, TIMEOUT, Option, log_level
 from tenure.cli.output import emit
 from tenure.runtime.errors import UsageError
 

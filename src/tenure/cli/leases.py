@@ -6,7 +6,8 @@ import argparse
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
-from tenure._options import CLIENT, JSON, Option, Parser, count, open_coordinator
+from tenure._options import Parser, open_coordinator
+from tenure._settings import CLIENT, JSON, Option, count
 from tenure.cli.output import duration, emit, emit_json, moment, printable, table
 from tenure.core.plain import plain
 from tenure.runtime.errors import UsageError

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import importlib
 import io
+import logging
 import os
 import sys
 import textwrap
@@ -15,6 +16,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from tenure._options import Parser
+from tenure._settings import Variables, log_misspellings
 from tenure.cli.action import Action
 from tenure.cli.output import background_stderr, configure_logging
 from tenure.runtime import logs
@@ -84,11 +86,11 @@ class Signalled(Exception):
         self.number = number
 
 
-def run(argv: Sequence[str], *, prog: str) -> int:
-    """Run one command line. Returns the exit status."""
+def run(argv: Sequence[str], *, prog: str, environ: Variables = os.environ) -> int:
+    """Run one command line, whose missing options come from ``environ``. Returns the exit status."""
     _prepare_streams()
     try:
-        return _run(list(argv), prog)
+        return _run(list(argv), prog, environ)
     finally:
         logs.flush(FLUSH_S)
         background_stderr.finish(FLUSH_S)
@@ -112,9 +114,9 @@ def _prepare_streams() -> None:
         sys.stdout.reconfigure(errors="replace")
 
 
-def _run(argv: list[str], prog: str) -> int:
+def _run(argv: list[str], prog: str, environ: Variables) -> int:
     try:
-        return _dispatch(argv, prog)
+        return _dispatch(argv, prog, environ)
     except UsageError as error:
         from tenure.stores.lookup import mask_urls
 
@@ -158,7 +160,7 @@ def _columns(rows: dict[str, str]) -> str:
     return "\n".join(f"  {name:<{width}}   {text}" for name, text in rows.items())
 
 
-def _dispatch(argv: list[str], prog: str) -> int:
+def _dispatch(argv: list[str], prog: str, environ: Variables) -> int:
     if getattr(sys, "frozen", False):
         # In a frozen program, ``sys.executable`` is the program itself, so starting a child would loop forever.
         raise UsageError(
@@ -190,7 +192,7 @@ def _dispatch(argv: list[str], prog: str) -> int:
         rest = argv[at + 1 :]
         argv = argv[:at]
     parser = make_parser(name, action, prog)
-    args = parser.finish(parser.parse_intermixed_args(argv))
+    args = parser.finish(parser.parse_intermixed_args(argv), environ)
     args.rest = rest
     if command in RAFT_COMMANDS and isinstance(getattr(args, "connect", None), str):
         raise UsageError(
@@ -202,6 +204,9 @@ def _dispatch(argv: list[str], prog: str) -> int:
     configure_logging(
         args.log_level, args.log_format, background_stderr if command in (*TAKES_COMMAND, "node") else sys.stderr
     )
+    # The default level hides warnings, but a misspelled variable may send the command to the wrong backend.
+    logging.getLogger(log_misspellings.__module__).setLevel(logging.WARNING)
+    log_misspellings(environ)
     status = action.execute(args)
     sys.stdout.flush()
     return status

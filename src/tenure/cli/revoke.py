@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import argparse
 
-from tenure._options import CLIENT, JSON, Option, Parser, count, open_coordinator
+from tenure._options import Parser, open_coordinator
+from tenure._settings import CLIENT, JSON, Option, count
 from tenure.cli.output import emit, emit_json
 from tenure.runtime.text import plural
 

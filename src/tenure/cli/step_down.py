@@ -7,7 +7,8 @@ import contextlib
 import time
 from typing import TYPE_CHECKING, Final
 
-from tenure._options import CLIENT, JSON, Option, Parser, count, open_coordinator, seconds
+from tenure._options import Parser, open_coordinator
+from tenure._settings import CLIENT, JSON, Option, count, seconds
 from tenure.cli.output import emit, emit_json, printable
 from tenure.core.limits import ASIDE_MAX_S, MAX_LEADERS_MAX
 from tenure.core.plain import plain

@@ -6,7 +6,8 @@ import argparse
 import os
 from typing import Final
 
-from tenure._options import CLIENT, Option, Parser, log_level, name_list, open_coordinator
+from tenure._options import Parser, open_coordinator
+from tenure._settings import CLIENT, Option, log_level, name_list
 from tenure.cli.output import BackgroundWriter
 from tenure.runtime.address import Address
 from tenure.runtime.errors import UsageError

@@ -51,3 +51,7 @@ ASIDE_MAX_S: Final = 24 * 3600
 def is_listed(name: str, prefix: bytes = b"") -> bool:
     """Return whether to show a lease in listings, watches and logs. Only their own prefix shows those of candidates."""
     return not name.startswith(CANDIDATE_LEASES) or prefix.startswith(CANDIDATE_LEASES.encode())
+
+
+# By default, a closing replica keeps its node running for at most this long.
+DRAIN_TIMEOUT_S: Final = 20.0

@@ -134,7 +134,8 @@ def find(url: str, namespace: str | None = None) -> Target:
             adapter_params.append(parameter)
     if namespace is not None and tenure_params.get("namespace", namespace) != namespace:
         raise UsageError(
-            "the namespace in the URL differs from the namespace= argument", "set the namespace in only one place"
+            "the namespace in the URL differs from the namespace= argument or the NAMESPACE setting",
+            "set the namespace in only one place",
         )
     namespace = tenure_params.get("namespace", NAMESPACE) if namespace is None else namespace
     if not isinstance(namespace, str) or not re.fullmatch(r"[a-z0-9][a-z0-9_-]{0,39}", namespace):

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import tenure
+from tenure._connect import open_client
 from tenure.cli.child_process import COMMAND_LINE, ChildProcess
 
 _running: weakref.WeakSet[NodeProcess] = weakref.WeakSet()
@@ -59,7 +60,7 @@ class NodeProcess(ChildProcess):
         if not self.alive or self.paused:
             return None
         try:
-            with tenure.connect([self.address], timeout=timeout_s, **self.access) as coordinator:
+            with open_client([self.address], timeout=timeout_s, **self.access) as coordinator:
                 return coordinator.status()
         except (tenure.CoordinationError, OSError):
             return None

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from tenure.cluster.config import REPLACE_AFTER_S
 from tenure.cluster.protocol.status import NodeStatus
-from tenure.cluster.replica.drain import DRAIN_TIMEOUT_S
+from tenure.core.limits import DRAIN_TIMEOUT_S
 from tenure.runtime.address import Address
 from tests.simulation.group.machine import Machine
 from tests.simulation.group.recovery import recover

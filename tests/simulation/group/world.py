@@ -12,9 +12,9 @@ from dataclasses import replace
 from typing import Any
 
 from tenure.cluster.config import NodeConfig
-from tenure.cluster.replica.drain import DRAIN_TIMEOUT_S
 from tenure.cluster.replica.manager import PASS_OVER_S
 from tenure.cluster.replica.node import Node
+from tenure.core.limits import DRAIN_TIMEOUT_S
 from tenure.runtime.address import Address
 from tests.simulation.group.checks import Checks
 from tests.simulation.group.clients import DISCOVER, Client

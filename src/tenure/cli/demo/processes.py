@@ -9,7 +9,7 @@ import tempfile
 from contextlib import ExitStack, closing
 from pathlib import Path
 
-from tenure._connect import connect
+from tenure._connect import open_client
 from tenure.cli.child_process import COMMAND_LINE, ChildProcess, free_ports
 from tenure.cli.demo.service import PaymentService
 from tenure.runtime.errors import UsageError
@@ -73,7 +73,7 @@ class DemoEnvironment:
             self.workers[label] = self._child(label, "tenure.cli.demo.worker", [settings], {})
             self.workers[label].start()
         target = self._url or ",".join(self.nodes)
-        self.coordinator = undo.enter_context(connect(target, role="admin", timeout=TIMEOUT_S, wait=False))
+        self.coordinator = undo.enter_context(open_client(target, role="admin", timeout=TIMEOUT_S, wait=False))
         if self._web:
             variables = {"TENURE_CONNECT": target, "TENURE_ADMIN_PASSWORD": self.password, "TENURE_TIMEOUT": "30"}
             self.page = self._child(

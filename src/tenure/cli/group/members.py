@@ -7,7 +7,8 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from tenure._options import CLIENT, JSON, TIMEOUT, Option, Parser, seconds
+from tenure._options import Parser
+from tenure._settings import CLIENT, JSON, TIMEOUT, Option, seconds
 from tenure.cli.action import Action
 from tenure.cli.group.access import open_group
 from tenure.cli.output import emit, emit_json, table, yes_no

@@ -9,7 +9,8 @@ import signal
 from contextlib import ExitStack, closing
 from typing import TYPE_CHECKING
 
-from tenure._options import LOG_FORMAT, NODE, Parser, log_level, read_tls
+from tenure._options import Parser, read_tls
+from tenure._settings import LOG_FORMAT, NODE, log_level
 from tenure.cli.output import BackgroundWriter
 from tenure.runtime.address import Address
 from tenure.runtime.errors import UsageError

@@ -7,7 +7,8 @@ import os
 from dataclasses import replace as changed
 from typing import TYPE_CHECKING, Any
 
-from tenure._options import CONNECT, DISCOVER, JSON, SECRET_FILE, TIMEOUT, TLS, Option, Parser
+from tenure._options import Parser
+from tenure._settings import CONNECT, DISCOVER, JSON, SECRET_FILE, TIMEOUT, TLS, Option
 from tenure.cli.group import recover_running
 from tenure.cli.group.snapshot import GROUP, describe_new_group, directory_of, disk_env, emit_new_group, members_of
 from tenure.cli.output import emit, emit_json

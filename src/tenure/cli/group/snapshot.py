@@ -13,18 +13,8 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from tenure._options import (
-    CLIENT,
-    DISCOVER,
-    JSON,
-    LOG_FORMAT,
-    Option,
-    Parser,
-    address,
-    addresses,
-    log_level,
-    seconds,
-)
+from tenure._options import Parser
+from tenure._settings import CLIENT, DISCOVER, JSON, LOG_FORMAT, Option, address, addresses, log_level, seconds
 from tenure.cli.action import Action
 from tenure.cli.group.access import open_group
 from tenure.cli.output import duration, emit, emit_json

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import argparse
 
-from tenure._options import CLIENT, JSON, Parser
+from tenure._options import Parser
+from tenure._settings import CLIENT, JSON
 from tenure.cli.group.access import census_of
 from tenure.cli.output import duration, emit, emit_json, printable, table, yes_no
 from tenure.core.plain import plain

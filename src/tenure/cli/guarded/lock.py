@@ -18,7 +18,8 @@ from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from tenure._options import CLIENT, Option, Parser, count, open_coordinator_async, seconds
+from tenure._options import Parser, open_coordinator_async
+from tenure._settings import CLIENT, Option, count, seconds
 from tenure.cli.guarded.guarded_command import GuardedCommand
 from tenure.cli.main import EXIT_FAILURE, EXIT_NOT_GRANTED, Signalled, report_error, report_problem
 from tenure.cli.output import printable

@@ -10,7 +10,8 @@ from datetime import datetime
 from typing import Final
 
 from tenure._coordinator import Coordinator
-from tenure._options import CLIENT, JSON, Parser, open_coordinator
+from tenure._options import Parser, open_coordinator
+from tenure._settings import CLIENT, JSON
 from tenure.cli.health import countdown
 from tenure.cli.job_admin.job_runs import aware_time, confirm
 from tenure.cli.output import emit, emit_json, printable
