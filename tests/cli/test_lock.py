@@ -13,12 +13,14 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 import tenure as api
 from tenure.cli.guarded import lock
-from tenure.cli.main import Signalled
+from tenure.cli.main import Signalled, actions_of, make_parser
+from tenure.electors.leadership.campaign import Campaign, Preference
 from tenure.electors.reports.status import read_elections
 from tenure.runtime.steps import without_loop
 from tests.cli.support_cli import WITHIN_S, environ, fill, is_one_line, start, tenure
@@ -89,6 +91,21 @@ def test_a_long_wait_is_logged_by_default(locks: Locks, coordinator: api.Coordin
         assert waiting.stderr is not None
         assert "lock.waiting name=busy" in waiting.stderr.readline()
     assert waiting.wait(60) == 0
+
+
+@pytest.mark.shows("P15")
+def test_forever_outlasts_an_outage_and_the_longest_single_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    lease = object()
+    acquire = mock.AsyncMock(side_effect=[None, api.Unavailable("it is down", "wait"), None, lease])
+    run = mock.AsyncMock(return_value=0)
+    monkeypatch.setattr(Campaign, "acquire", acquire)
+    monkeypatch.setattr(lock, "run_under_lease", run)
+    monkeypatch.setattr(lock, "listen", asyncio.Queue)
+    monkeypatch.setattr(lock, "OUTAGE_PAUSE_S", 0.0)
+    parser = make_parser("lock", actions_of("lock")[""], "tenure")
+    args = parser.finish(parser.parse_args(["patient", "--connect", "local", "--wait", "forever"]))
+    assert asyncio.run(lock._lock(args, Preference())) == 0
+    assert lease in run.call_args.args
 
 
 def test_preemptible_command_steps_down_on_request(locks: Locks, coordinator: api.Coordinator, tmp_path: Path) -> None:

@@ -93,10 +93,18 @@ class Reader(ExitStack):
         return terminal.printed()
 
 
-def as_replica(program: str, number: int) -> str:
-    """Adapt a program that discovers ``shop:7101`` to be one of three replicas on this machine, numbered from 1."""
-    listed = program.replace('"shop:7101"', '"127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103"')
-    return listed.replace('"0.0.0.0:7101"', f'"127.0.0.1:710{number}"')
+def as_replica(command: str, number: int, discover: str = "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103") -> str:
+    """Give a command the guide's variables, as one of the replicas on this machine, which are numbered from 1."""
+    return (
+        f"exec env TENURE_LISTEN=127.0.0.1:710{number} TENURE_DISCOVER={discover} TENURE_SECRET_FILE=shop.secret "
+        f"TENURE_TLS_CERT=shop.pem TENURE_TLS_KEY=shop.pem TENURE_TLS_CA=shop.pem {command}"
+    )
+
+
+def create_credentials(reader: Reader) -> None:
+    """Create the files that ``as_replica`` names."""
+    reader.save("shop.secret", "a secret of enough bytes")
+    create_certificate(reader)
 
 
 def create_certificate(reader: Reader) -> None:

@@ -12,7 +12,7 @@ import tenure
 from tenure.cli.child_process import free_ports
 from tests.docs.markdown import examples, markdown_files, typed
 from tests.docs.support_shop import open_shop
-from tests.docs.support_terminals import Reader, as_replica, create_certificate, the_one_of
+from tests.docs.support_terminals import Reader, as_replica, create_credentials, the_one_of
 from tests.docs.test_pages import PRINTED
 from tests.support import eventually
 from tests.support.project_files import read
@@ -62,14 +62,11 @@ def test_standalone_nodes_do_not_reuse_the_data_of_the_first_example() -> None:
 
 def test_election_runs_with_the_production_line_and_a_strategy(tmp_path: Path) -> None:
     (strategy,) = re.findall(r"`(strategy=.*?)`", read("README.md"))
-    (tls,) = re.findall(r"`(tls=tenure.*?)`", read("docs/security.md"))
-    program = re.sub(r"coordinator = .*\n", f"{tls}\n{EXAMPLES['production']}", EXAMPLES["election"])
-    program = "secret = 'a secret of enough bytes'\n" + program.replace('"consumer"', f'"consumer", {strategy}')
+    program = re.sub(r"coordinator = .*\n", EXAMPLES["production"], EXAMPLES["election"])
     with Reader(tmp_path) as reader:
-        create_certificate(reader)
-        for number in (1, 2, 3):
-            reader.save(f"leader{number}.py", as_replica(program, number))
-        the_one_of([reader.start(f"exec python leader{number}.py") for number in (1, 2, 3)], "leader.elected")
+        create_credentials(reader)
+        reader.save("leader.py", program.replace('"consumer"', f'"consumer", {strategy}'))
+        the_one_of([reader.start(as_replica("python leader.py", number)) for number in (1, 2, 3)], "leader.elected")
 
 
 def test_order_is_charged_once_and_shipped_through_a_kill(tmp_path: Path) -> None:

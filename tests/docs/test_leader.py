@@ -7,10 +7,9 @@ from pathlib import Path
 
 from tenure.cluster.replica.replica import REPORT_WAITING_S
 from tests.docs.markdown import examples
-from tests.docs.support_terminals import Reader, as_replica, create_certificate, wait_for_more
+from tests.docs.support_terminals import Reader, as_replica, create_credentials, wait_for_more
 from tests.support import eventually
 
-SECRET = "a secret of enough bytes"
 EXAMPLES = examples("docs/leader.md")
 SHOP = """
 import time
@@ -22,11 +21,11 @@ def consume_batch():
 
 
 def test_ranked_consumer_names_a_missing_replica_and_stops_on_sigterm(tmp_path: Path) -> None:
-    with Reader(tmp_path, SHOP_SECRET=SECRET) as reader:
-        create_certificate(reader)
+    with Reader(tmp_path) as reader:
+        create_credentials(reader)
         reader.save("shop.py", SHOP)
-        reader.save("app.py", EXAMPLES["ranked"].replace("shop:", "127.0.0.1:").replace("0.0.0.0", "127.0.0.1"))
-        replica = reader.start("exec python app.py")
+        reader.save("app.py", EXAMPLES["ranked"])
+        replica = reader.start(as_replica("python app.py", 1, discover="127.0.0.1:7101"))
         warning = "needs 3 replicas, but discovery lists only 1"
         eventually(lambda: warning in replica.printed(), REPORT_WAITING_S + 30, "it warns")
         replica.end(signal.SIGTERM)
@@ -35,12 +34,11 @@ def test_ranked_consumer_names_a_missing_replica_and_stops_on_sigterm(tmp_path: 
 
 def test_ranked_consumer_runs_on_the_preferred_replica(tmp_path: Path) -> None:
     program = EXAMPLES["ranked"].replace("preempt_after=30", "preempt_after=1")
-    with Reader(tmp_path, SHOP_SECRET=SECRET) as reader:
-        create_certificate(reader)
+    with Reader(tmp_path) as reader:
+        create_credentials(reader)
         reader.save("shop.py", SHOP)
-        for number in (1, 2, 3):
-            reader.save(f"app{number}.py", as_replica(program, number))
-        _, second, best = (reader.start(f"RANK={4 - number} exec python app{number}.py") for number in (1, 2, 3))
+        reader.save("app.py", program)
+        _, second, best = (reader.start(as_replica(f"RANK={4 - number} python app.py", number)) for number in (1, 2, 3))
         wait_for_more(best, "batch begins")
         best.end(signal.SIGTERM)
         assert best.process.returncode == 0

@@ -94,6 +94,6 @@ def test_tutorial_unit_test_passes(reader: Reader, program: str) -> None:
 def test_shipping_survives_kill_on_three_nodes(reader: Reader) -> None:
     reader.save("shipping.py", EXAMPLES["machines"])
     reader.save("shop.secret", "5e" * 32 + "\n")
-    first = re.sub(r"10\.0\.0\.(\d):7101", r"127.0.0.1:710\1", typed("docs/tutorial.md", "OWN_ADDRESS"))
+    first = re.sub(r"10\.0\.0\.(\d):7101", r"127.0.0.1:710\1", typed("docs/tutorial.md", "TENURE_LISTEN"))
     processes = [reader.start(first.replace("7101 python", f"710{number} python")) for number in (1, 2, 3)]
-    deliver_and_kill_worker(reader, processes, f"{first.splitlines()[0]}\ntenure jobs run shipping --yes")
+    deliver_and_kill_worker(reader, processes, f"{first.splitlines()[1]}\ntenure jobs run shipping --yes")

@@ -27,6 +27,8 @@ PROGRAMS = [
     Program("deploy/embedded/app.py:aggregate", "shop.aggregate"),
     Program("deploy/embedded/app.py:refresh_prices", "shop.refresh_prices"),
     Program("deploy/embedded/app.py:lock", "shop.restock", request="post(app, restock)"),
+    Program("docs/daemon.md:consume", "consume_batch"),
+    Program("docs/daemon.md:consume-asyncio", "consume_batch"),
     Program("docs/examples/chat_notification.py:watch", "post"),
     Program("docs/examples/customer_schedules.py:submit_due_reports", "now"),
     Program("docs/examples/nightly_command.py:backup", "run_command"),

@@ -11,6 +11,7 @@ import asyncio
 import errno
 import json
 import logging
+import math
 import os
 import shutil
 import signal
@@ -26,7 +27,7 @@ from tenure.cli.output import printable
 from tenure.core.limits import LEASE_MAX_MS, LEASE_MIN_MS, RENEWED_LEASE_S, TOKEN_MAX, WAIT_MAX_S
 from tenure.core.values import Outcome
 from tenure.runtime.env import boot_clock
-from tenure.runtime.errors import CoordinationError, LeaseLostError, UsageError
+from tenure.runtime.errors import OUTAGE, CoordinationError, LeaseLostError, UsageError
 from tenure.runtime.text import program
 
 if TYPE_CHECKING:
@@ -35,6 +36,8 @@ if TYPE_CHECKING:
     from tenure.electors.leadership.campaign import Preference
 
 T = TypeVar("T")
+FOREVER = math.inf
+OUTAGE_PAUSE_S = 1.0
 
 DESCRIPTION = """
 Run COMMAND while holding the lease NAME, so that it runs on only one machine at a time.
@@ -49,10 +52,13 @@ SIGINT, SIGQUIT, SIGUSR1, SIGUSR2 and SIGWINCH are forwarded to COMMAND. SIGTERM
 forwarded to COMMAND and its children, followed by SIGKILL after --grace seconds. For a worker that
 shuts down its own children, such as Celery, pass --signal-command-only.
 
+With --wait forever, this process is a standby that also waits through outages of the backend. NAME
+is then an election, which 'elections' lists, 'health' watches and 'step-down' hands over. Let a
+service manager start this command again whenever it exits.
+
 With --strategy, a free lease goes to the best process that is waiting for it, instead of the first.
 With --preempt-after, COMMAND is also stopped as if by SIGTERM when a better process has been waiting
-for that long, or on a 'step-down'. Use these with --wait, and let a service manager start the
-command again.
+for that long. Use these with --wait.
 
 This command is provisional, so a minor release of tenure may change it.
 
@@ -67,8 +73,13 @@ EXAMPLE = """
 examples:
   {prog} lock nightly --connect 127.0.0.1:7101 --min-lease-time 60 -- date   # for cron on several machines
   {prog} lock nightly --connect 127.0.0.1:7101 --wait 600 -- sh -c 'echo "I run with token $TENURE_TOKEN"'
-  {prog} lock consumer --connect 127.0.0.1:7101 --wait 600 --strategy ranked --rank 1 --preempt-after 30 -- date
+  {prog} lock consumer --connect 127.0.0.1:7101 --wait forever --strategy ranked --rank 1 --preempt-after 30 -- date
 """
+
+
+def _wait(text: str) -> float:
+    return FOREVER if text == "forever" else seconds(0, WAIT_MAX_S)(text)
+
 
 LEASE_TIME = Option(
     "--lease-time",
@@ -100,9 +111,7 @@ OPTIONS = (
         help=f"{LEASE_TIME.help}; by default {RENEWED_LEASE_S:g}, or --min-lease-time if that is longer",
         default=None,
     ),
-    Option(
-        "--wait", "seconds to wait for the lease; 0 means a single attempt", seconds(0, WAIT_MAX_S), 0.0, metavar="S"
-    ),
+    Option("--wait", "seconds to wait for the lease, or 'forever'; 0 means a single attempt", _wait, 0.0, metavar="S"),
     Option(
         "--min-lease-time",
         "keep the lease for at least this many seconds, even if COMMAND exits earlier",
@@ -195,10 +204,10 @@ def check_executable(command: list[str] | None, command_prefix: str) -> int:
 
 async def _lock(args: argparse.Namespace, preference: Preference) -> int:
     signals = listen()
-    coordinator = await until_signal(open_coordinator_async(args), signals)
+    coordinator = await until_signal(_through_outages(lambda: open_coordinator_async(args), args), signals)
     try:
         bid = Bid(coordinator, args, preference)
-        lease = await until_signal(bid.acquire(), signals)
+        lease = await until_signal(_through_outages(bid.acquire, args), signals)
         if lease is None:
             return await _refused(coordinator, args)
         return await run_under_lease(bid, lease, args, signals)
@@ -206,8 +215,23 @@ async def _lock(args: argparse.Namespace, preference: Preference) -> int:
         await coordinator.close()
 
 
+async def _through_outages(attempt: Callable[[], Awaitable[T]], args: argparse.Namespace) -> T:
+    """Return the result of ``attempt``. With ``--wait forever``, repeat it while the backend is unavailable."""
+    reported = ""
+    while True:
+        try:
+            return await attempt()
+        except OUTAGE as error:
+            if args.wait != FOREVER:
+                raise
+            if error.detail != reported:
+                reported = error.detail
+                report_problem(error.detail, f"still waiting for the lease {args.name!r}")
+        await asyncio.sleep(OUTAGE_PAUSE_S)
+
+
 class Bid:
-    """This process's part in the election. With ``--preempt-after`` it is listed, and can be asked to step down."""
+    """This process's part in the election. With ``--wait forever`` or ``--preempt-after``, it is published."""
 
     def __init__(self, coordinator: AsyncCoordinator, args: argparse.Namespace, preference: Preference) -> None:
         from tenure.electors.leadership.campaign import Campaign
@@ -219,7 +243,7 @@ class Bid:
         self._requested = asyncio.Event()
         self.campaign = Campaign(coordinator, args.name, "command", preference)
         self.observer = UNPUBLISHED
-        if preference.preempt_after is not None:
+        if args.wait == FOREVER or preference.preempt_after is not None:
             options = ElectionOptions(lease_time=args.lease_time, max_leaders=args.max_leaders)
             self.observer = self.campaign.publish(options, self._step_down)
 
@@ -233,7 +257,7 @@ class Bid:
         args = self._args
         request = {
             "lease_time": args.lease_time,
-            "wait_time": args.wait,
+            "wait_time": min(args.wait, WAIT_MAX_S),
             "max_leaders": args.max_leaders,
             "min_lease_time": args.min_lease_time,
             "auto_extend": True,
@@ -243,7 +267,10 @@ class Bid:
         try:
             if args.wait:
                 self._long_waits.begin(self, args.name)
-            return await self.campaign.acquire(request)
+            while True:
+                lease = await self.campaign.acquire(request)
+                if lease is not None or args.wait != FOREVER:
+                    return lease
         finally:
             self._long_waits.end(self)
 

@@ -1,0 +1,97 @@
+"""Runs the programs and commands of docs/daemon.md, with the guide's secret and certificate."""
+
+from __future__ import annotations
+
+import re
+import signal
+import urllib.request
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.docs.markdown import examples, rows, typed
+from tests.docs.support_terminals import Reader, Terminal, as_replica, create_credentials, the_one_of
+from tests.support import eventually
+from tests.support.nodes import free_ports
+from tests.support.project_files import read
+
+EXAMPLES = examples("docs/daemon.md")
+SHOP = "def consume_batch():\n    print('a batch', flush=True)\n"
+SHOPS = {"blocking": SHOP, "asyncio": f"async {SHOP}"}
+LOCK = typed("docs/daemon.md", "tenure lock")
+NUMBERS = (1, 2, 3)
+
+
+@pytest.fixture
+def reader(tmp_path: Path) -> Iterator[Reader]:
+    with Reader(tmp_path, free_ports(6), TENURE_TIMEOUT="30") as reader:
+        create_credentials(reader)
+        yield reader
+
+
+def answers(port: int, path: str) -> bool:
+    try:
+        urllib.request.urlopen(f"http://127.0.0.1:{port}{path}", timeout=30).close()
+    except OSError:
+        return False
+    return True
+
+
+def start_replicas(reader: Reader, command: str) -> list[Terminal]:
+    """Start three replicas, and wait until both probes of each succeed."""
+    replicas = [reader.start(as_replica(f"TENURE_METRICS=127.0.0.1:710{3 + n} {command}", n)) for n in NUMBERS]
+    eventually(lambda: all(answers(port, path) for port in reader.ports[3:] for path in ("/metrics", "/ready")), 60.0)
+    return replicas
+
+
+@pytest.mark.parametrize("form", EXAMPLES)
+def test_program_runs_on_a_laptop(reader: Reader, form: str) -> None:
+    reader.save("shop.py", SHOPS[form])
+    reader.save("consumer.py", EXAMPLES[form])
+    daemon = the_one_of([reader.start("exec env " + typed("docs/daemon.md", "TENURE_SINGLE"))], "a batch")
+    daemon.end()
+    assert daemon.process.returncode == 0
+
+
+@pytest.mark.shows("P12")
+@pytest.mark.parametrize("form", [pytest.param("blocking", marks=pytest.mark.campaign), "asyncio"])
+def test_replicas_become_ready_and_hand_over(reader: Reader, form: str) -> None:
+    reader.save("shop.py", SHOPS[form])
+    reader.save("consumer.py", EXAMPLES[form])
+    replicas = start_replicas(reader, "python consumer.py")
+    leader = the_one_of(replicas, "a batch")
+    leader.process.send_signal(signal.SIGTERM)
+    the_one_of([each for each in replicas if each is not leader], "a batch")
+    assert leader.process.wait(60) == 0
+
+
+@pytest.mark.shows("P15")
+def test_command_waits_for_its_nodes_and_is_an_election(reader: Reader) -> None:
+    reader.save("consume", "#!/bin/sh\necho consuming\nexec sleep 600\n")
+    locks = [reader.start(as_replica(f"TENURE_TIMEOUT=2 {LOCK}", number)) for number in (1, 2)]
+    eventually(lambda: all("still waiting for the lease" in each.printed() for each in locks), 60.0)
+    start_replicas(reader, typed("docs/daemon.md", "tenure node"))
+    leader = the_one_of(locks, "consuming")
+    (standby,) = (each for each in locks if each is not leader)
+    eventually(lambda: f":{standby.process.pid}" in reader.run(as_replica("tenure elections consumer", 1)), 60.0)
+    reader.run(as_replica("tenure step-down consumer", 1))
+    assert leader.process.wait(60) == 75
+    the_one_of([standby], "consuming")
+
+
+@pytest.mark.shows("P15")
+def test_health_reports_a_command_that_keeps_failing(tmp_path: Path) -> None:
+    with Reader(tmp_path, TENURE_CONNECT="sqlite:///tenure.db") as reader:
+        reader.save("consume", "#!/bin/sh\nexit 3\n")
+        for number in NUMBERS:
+            reader.run(f"TENURE_NODE_ID=replica-{number} {LOCK}", 3)
+        assert "the command exited with status 3" in reader.run("tenure health", 1)
+
+
+def test_the_files_of_the_guide_have_what_the_page_changes() -> None:
+    for files, change in rows("docs/daemon.md"):
+        for name in re.findall("`(.+?)`", files):
+            text = read(f"deploy/embedded/{name}")
+            assert all(old in text for old in re.findall(r"(?:Replace|Remove|and|Service) `(.+?)`", change)), name
+            assert name == "services.yaml" or "8000" in text
