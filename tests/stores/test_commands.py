@@ -42,6 +42,21 @@ def test_once_runs_its_command_once(url: str) -> None:
     assert [command("once", "schema", "--", "echo", "ran").stdout for _ in range(2)] == ["ran\n", ""]
 
 
+@pytest.mark.shows("P23")
+@pytest.mark.parametrize("name", ["doctor", "health", "elections"])
+def test_mistyped_file_is_reported_and_not_created(url: str, tmp_path: Path, name: str) -> None:
+    refused = command(name)
+    assert (refused.returncode, "leases.db does not exist" in refused.stderr) == (2, True)
+    assert not (tmp_path / "leases.db").exists()
+
+
+@pytest.mark.shows("P23")
+def test_option_before_the_command_is_explained() -> None:
+    refused = command("--connect=redis://:hush@cache", "elections")
+    assert (refused.returncode, "the option --connect must follow the command" in refused.stderr) == (2, True)
+    assert "hush" not in refused.stderr
+
+
 def test_raft_only_command_is_rejected(url: str) -> None:
     refused = command("status")
     assert (refused.returncode, "needs the addresses of Raft nodes" in refused.stderr) == (2, True)

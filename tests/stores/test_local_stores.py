@@ -42,15 +42,19 @@ def test_one_holder_under_kills_on_sqlite(tmp_path: Path) -> None:
     check_mutual_exclusion(f"sqlite:///{tmp_path}/leases.db", tmp_path, None, locked)
 
 
-def test_shared_sqlite_file_gets_warning(tmp_path: Path) -> None:
+@pytest.mark.shows("P23")
+@pytest.mark.parametrize("mode", ["delete", "wal"])
+def test_shared_sqlite_file_gets_warning(tmp_path: Path, mode: str, caplog: pytest.LogCaptureFixture) -> None:
     def warnings() -> tuple[str, ...]:
         with tenure.connect(f"sqlite:///{tmp_path}/shop.db") as coordinator:
             return coordinator.promises.warnings
 
     assert warnings() == ()
     with contextlib.closing(sqlite3.connect(tmp_path / "shop.db")) as connection:
+        connection.execute(f"PRAGMA journal_mode = {mode}")
         connection.execute("CREATE TABLE orders (id integer)")
     assert "separate file" in warnings()[0]
+    assert "store.shared_file" in caplog.text
 
 
 def test_sqlite_table_of_another_version_is_refused(tmp_path: Path) -> None:

@@ -57,6 +57,8 @@ COMMANDS: dict[str, str] = {
 RAFT_COMMANDS = ("node", "status", "members", "transfer", "snapshot", "recover")
 # These commands run a user-supplied command, which follows "--".
 TAKES_COMMAND = ("lock", "once")
+# These commands may be the first to use a store.
+_MAY_CREATE_STORE = ("demo", "init", "web", *TAKES_COMMAND)
 _PACKAGES = {"group": RAFT_COMMANDS, "guarded": TAKES_COMMAND, "job_admin": ("jobs", "incident")}
 
 _TOP_HELP = """\
@@ -176,6 +178,11 @@ def _dispatch(argv: list[str], prog: str, environ: Variables) -> int:
         sys.stdout.write(f"tenure {__version__}\n")
         return 0
     command = argv.pop(0)
+    if command.startswith("-"):
+        # The option's value may contain a password.
+        flag = command.partition("=")[0]
+        meant = next((word for word in argv if word in COMMANDS), "COMMAND")
+        raise UsageError(f"the option {flag} must follow the command", f"begin with '{prog} {meant}'")
     if command not in COMMANDS:
         import difflib
 
@@ -207,9 +214,21 @@ def _dispatch(argv: list[str], prog: str, environ: Variables) -> int:
     # The default level hides warnings, but a misspelled variable may send the command to the wrong backend.
     logging.getLogger(log_misspellings.__module__).setLevel(logging.WARNING)
     log_misspellings(environ)
+    if command not in _MAY_CREATE_STORE:
+        _refuse_missing_file(getattr(args, "connect", None))
     status = action.execute(args)
     sys.stdout.flush()
     return status
+
+
+def _refuse_missing_file(target: object) -> None:
+    """Raise UsageError for a mistyped SQLite file, which would otherwise be created and look healthy."""
+    if isinstance(target, str) and target.lower().startswith("sqlite"):
+        from tenure.stores import lookup
+        from tenure.stores.providers.sqlite import SqliteStore
+
+        if isinstance(store := lookup.find(target).store(), SqliteStore):
+            store.check_exists()
 
 
 def actions_of(command: str) -> dict[str, Action]:

@@ -17,10 +17,13 @@ from urllib.parse import unquote
 
 from tenure.core.index import RESERVATION_S, QueueSize, Want
 from tenure.core.promises import Promises
+from tenure.runtime import logs
 from tenure.runtime.errors import UsageError
 from tenure.runtime.private_files import create_private
 from tenure.stores.index import IndexEntry, first_due
 from tenure.stores.store import Document, Listed, Reserved, Seen, Store
+
+log = logs.Logger(__name__)
 
 PAGE: Final = 500
 TABLE: Final = """CREATE TABLE IF NOT EXISTS tenure_documents (
@@ -35,9 +38,10 @@ _QUEUES: Final = "tenure_documents INDEXED BY tenure_documents_queues WHERE name
 _HEADS: Final = f"""SELECT queue, queue_time, key FROM {_QUEUES}
     AND queue = :queue AND level <= :level AND abs(:now - reserved) >= {RESERVATION_S}
     ORDER BY queue_time, key LIMIT :limit + 1"""
-_SHARED_WITHOUT_WAL: Final = """SELECT 1 FROM sqlite_master, pragma_journal_mode
-    WHERE type = 'table' AND name <> 'tenure_documents' AND journal_mode <> 'wal' LIMIT 1"""
-_READERS_BLOCK: Final = "Queries on the other tables in this file block lease renewals. Use a separate file for tenure"
+_IS_SHARED: Final = """SELECT 1 FROM sqlite_master
+    WHERE type = 'table' AND name <> 'tenure_documents' AND name NOT GLOB 'sqlite_*' LIMIT 1"""
+# Even in WAL mode, a file has only one writer at a time.
+_SHARED: Final = "Transactions on the other tables in this file block lease renewals. Use a separate file for tenure"
 _ROW: Final = "namespace = :namespace AND key = :key"
 _READ: Final = f"SELECT CAST(value AS BLOB), version FROM tenure_documents WHERE {_ROW}"
 
@@ -72,6 +76,14 @@ class SqliteStore(Store):
             cursor = connection.execute(sql, {"namespace": self.namespace, **values})
             return cursor.fetchall(), cursor.rowcount
 
+    def check_exists(self) -> None:
+        """Raise UsageError if ``open`` would create the file."""
+        if not os.path.exists(self._path):
+            raise UsageError(
+                f"{self._path} does not exist",
+                "check the URL and the working directory, or start the application, which creates the file",
+            )
+
     def open(self, timeout: float) -> Promises:
         if not os.path.isdir(os.path.dirname(self._path)):
             raise UsageError(
@@ -87,8 +99,10 @@ class SqliteStore(Store):
                 "stop all processes and run DROP TABLE tenure_documents, which deletes all leases and records",
             )
         self._run(INDEX, timeout)
-        shared, _ = self._run(_SHARED_WITHOUT_WAL, timeout)
-        return Promises("sqlite", poll_interval=1.0, warnings=(_READERS_BLOCK,) if shared else ())
+        shared, _ = self._run(_IS_SHARED, timeout)
+        if shared:
+            log.warning_once("store.shared_file path=%s hint=%s", self._path, _SHARED)
+        return Promises("sqlite", poll_interval=1.0, warnings=(_SHARED,) if shared else ())
 
     def setup(self) -> str:
         return f"{TABLE}\n{INDEX}"
