@@ -103,7 +103,9 @@ def test_forever_outlasts_an_outage_and_the_longest_single_wait(monkeypatch: pyt
     monkeypatch.setattr(lock, "listen", asyncio.Queue)
     monkeypatch.setattr(lock, "OUTAGE_PAUSE_S", 0.0)
     parser = make_parser("lock", actions_of("lock")[""], "tenure")
-    args = parser.finish(parser.parse_args(["patient", "--connect", "local", "--wait", "forever"]))
+    args = parser.finish(
+        parser.parse_args(["patient", "--connect", "local", "--wait", "forever", "--lease-time", "10"])
+    )
     assert asyncio.run(lock._lock(args, Preference())) == 0
     assert lease in run.call_args.args
 

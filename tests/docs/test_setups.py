@@ -16,7 +16,8 @@ def test_every_example_is_covered() -> None:
 
 
 def test_embedded_group_elects_a_leader_and_survives_kill(tmp_path: Path) -> None:
-    with Reader(tmp_path, RAFT_SECRET="a secret of enough bytes") as reader:
+    with Reader(tmp_path, TENURE_SECRET_FILE="secret") as reader:
+        reader.save("secret", "a secret of enough bytes")
         reader.save("app.py", EXAMPLES["join"])
         processes = [reader.start(line) for line in typed("docs/setups.md", "python app.py").splitlines()]
         first = the_one_of(processes, "cleaning up")
