@@ -148,7 +148,7 @@ def replica_config(given: Mapping[str, Any], environ: Variables) -> NodeConfig:
     log_misspellings(environ)
     if argument("listen", given, environ) is None:
         raise UsageError(
-            "TENURE_LISTEN is not set, and join() got no address",
+            "TENURE_LISTEN is not set, and join() got no listen= argument",
             "on a laptop, set TENURE_LISTEN=127.0.0.1:7101 and TENURE_SINGLE=1; to use TENURE_CONNECT, call connect()",
         )
     refuse_namespace(environ)
