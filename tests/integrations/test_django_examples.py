@@ -53,6 +53,7 @@ def test_reminder_follows_the_welcome_mail_after_three_days(project: Path) -> No
 
 def test_hints_name_manage_py(project: Path) -> None:
     with Servers(project, {"settings.py": SETTINGS + FILES["settings"]}, DJANGO_SETTINGS_MODULE="settings") as servers:
+        servers.run("python manage.py tenure init")
         assert "'manage.py tenure jobs list'" in servers.run("python manage.py tenure jobs show unknown", status=2)
 
 

@@ -356,8 +356,11 @@ def test_helpers_reject_stopped_node_unknown_address_and_nan_timeout(tmp_path: P
 def test_node_group_ignores_tenure_environment_variables(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TENURE_LISTEN", "127.0.0.1:1")
     monkeypatch.setenv("TENURE_SECRET_FILE", "/no/such/file")
-    with NodeGroup(tmp_path, size=1) as group, tenure.connect(group.endpoints) as coordinator:
-        assert coordinator.status().has_quorum
+    with NodeGroup(tmp_path, size=1) as group:
+        # Unlike the group, a client does read this variable.
+        monkeypatch.delenv("TENURE_SECRET_FILE")
+        with tenure.connect(group.endpoints) as coordinator:
+            assert coordinator.status().has_quorum
 
 
 def test_record_watch_and_job_commands_work_with_frozen_clock(
