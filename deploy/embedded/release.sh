@@ -60,6 +60,26 @@ await_health() {
     done
 }
 
+# Without the group's id, new replicas that find none of the old ones would form an empty group.
+save_cluster_id() {
+    id=$(docker compose exec -T shop tenure status | awk '/^cluster id/ {print $3}')
+    if [ ${#id} -ne 32 ]; then
+        echo "TENURE_CLUSTER_ID is not set, and the replicas do not report it, so nothing was changed." >&2
+        echo "If they keep crashing, this keeps their data: docker compose up --detach --scale shop=$((count))" >&2
+        exit 1
+    fi
+    printf '\nTENURE_CLUSTER_ID=%s\n' "$id" >>.env
+    export TENURE_CLUSTER_ID="$id"
+    echo "Saved the group's id in .env." >&2
+}
+
+settings=$(docker compose config shop)
+if ! echo "$settings" | grep -Eq 'TENURE_CLUSTER_ID: "?[0-9a-fA-F]{32}'; then
+    # The release that introduces tenure has no group to keep.
+    variables=$(docker inspect --format '{{.Config.Env}}' $old)
+    case $variables in *TENURE_*) save_cluster_id ;; esac
+fi
+
 trap withdraw INT TERM
 docker compose up --detach --no-recreate --scale shop=$((count + wanted)) shop || withdraw
 echo "Waiting for the new replicas to become ready." >&2

@@ -13,6 +13,7 @@ from tests.support.project_files import ROOT
 
 pytestmark = pytest.mark.quick
 
+ID = "0a" * 16
 OLD = {"old-1": "running", "old-2": "running", "old-3": "running"}
 NEW = {"new-4": "running", "new-5": "running", "new-6": "running"}
 # Each container is a file with its state. The variables FAIL and INTERRUPT are patterns for the arguments.
@@ -30,6 +31,9 @@ case $call in $INTERRUPT) mkdir ../interrupted && kill -TERM $PPID ;; esac
 case $call in $FAIL) exit 1 ;; esac
 case $call in
 "compose ps "*) ls ;;
+"compose config"*) echo "      TENURE_CLUSTER_ID: ${SAVED-$ID}" ;;
+*"tenure status"*) echo "cluster id  $ID" ;;
+"inspect "*Config.Env*) echo "[${VARIABLES-TENURE_DISCOVER=shop:7101}]" ;;
 "compose start "*) for each in *; do echo running >"$each"; done ;;
 "inspect "*Health*new-6) echo "$HEALTH" ;;
 "inspect "*Health*) echo "healthy, 0 restarts" ;;
@@ -59,7 +63,7 @@ def release(directory: Path, *arguments: str, running: dict[str, str] = OLD, **f
         # A source ZIP may have lost the permission to execute the script.
         ["sh", ROOT / "deploy/embedded/release.sh", *arguments],
         cwd=directory,
-        env={"PATH": f"{directory}:{os.environ['PATH']}", "HEALTH": "healthy, 0 restarts", **faults},
+        env={"PATH": f"{directory}:{os.environ['PATH']}", "HEALTH": "healthy, 0 restarts", "ID": ID, **faults},
         capture_output=True,
         text=True,
         timeout=60,
@@ -75,6 +79,27 @@ def test_healthy_replicas_replace_the_old_ones(
 ) -> None:
     outcome = release(tmp_path, *arguments)
     assert (outcome.status, outcome.containers) == (0, expected)
+
+
+@pytest.mark.shows("P22")
+def test_missing_cluster_id_is_saved(tmp_path: Path) -> None:
+    (tmp_path / ".env").write_text("OTHER=1")
+    outcome = release(tmp_path, SAVED="null")
+    assert (outcome.status, outcome.containers) == (0, NEW)
+    assert (tmp_path / ".env").read_text().split() == ["OTHER=1", f"TENURE_CLUSTER_ID={ID}"]
+
+
+@pytest.mark.shows("P22")
+@pytest.mark.parametrize("faults", [{"FAIL": "*tenure status*"}, {"ID": "-"}], ids=str)
+def test_nothing_starts_while_the_cluster_id_is_unknown(tmp_path: Path, faults: dict[str, str]) -> None:
+    outcome = release(tmp_path, running=OLD, SAVED='""', **faults)
+    assert (outcome.status, outcome.containers) == (1, OLD)
+    assert "docker compose up" in outcome.printed
+
+
+def test_release_that_introduces_tenure_needs_no_cluster_id(tmp_path: Path) -> None:
+    outcome = release(tmp_path, SAVED="null", VARIABLES="", FAIL="*tenure status*")
+    assert (outcome.status, outcome.containers) == (0, NEW)
 
 
 def test_nothing_starts_without_replicas_to_replace(tmp_path: Path) -> None:
