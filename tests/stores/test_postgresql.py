@@ -264,6 +264,19 @@ def test_tls_checks_the_certificate_and_the_password(tls: tuple[Postgres, str], 
     refusal(lambda: tenure.connect(checked, timeout=1), "certificate verify failed")
 
 
+def test_passfile_is_read_again_after_the_password_has_changed(tls: tuple[Postgres, str], tmp_path: Path) -> None:
+    own, url = tls
+    passfile = tmp_path / "pgpass"
+    passfile.touch(0o600)
+    passfile.write_text("*:*:*:app:right/horse\n")
+    with tenure.connect(f"{url.replace(':right%2Fhorse', '')}?passfile={passfile}", timeout=30) as coordinator:
+        written = coordinator.records.put("key", b"")
+        own.execute("ALTER ROLE app PASSWORD 'rotated'")
+        passfile.write_text("*:*:*:app:rotated\n")
+        own.execute("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'app'")
+        assert coordinator.records.get("key") == written
+
+
 def test_full_tls_records_do_not_hang_system_libpq(url: str) -> None:
     program = Path(__file__).with_name("program_large_records.py")
     subprocess.run([sys.executable, program, url], env={**os.environ, "PSYCOPG_IMPL": "python"}, check=True)
