@@ -11,6 +11,7 @@ import concurrent.futures
 import contextlib
 import functools
 import inspect
+import os
 from collections.abc import Callable
 from types import FunctionType, MethodType
 from typing import Any
@@ -169,6 +170,13 @@ def _cancel_work(value: object) -> None:
         value.cancel()
     elif isinstance(value, asyncio.Future) and not (loop := value.get_loop()).is_closed():
         loop.call_soon_threadsafe(value.cancel)
+
+
+def origin_of(action: Any) -> str:
+    """Return the file name and the name of a function, which are the same however the program was started."""
+    target = inspect.unwrap(_innermost(action))
+    code = getattr(target, "__code__", None)
+    return type(target).__qualname__ if code is None else f"{os.path.basename(code.co_filename)}:{target.__qualname__}"
 
 
 def _describe(action: Any) -> str:

@@ -6,7 +6,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import replace
-from datetime import datetime
+from datetime import datetime, timezone
 from typing import Final, Literal, NamedTuple
 
 from tenure._coordinator import Coordinator
@@ -48,8 +48,8 @@ Entries = Callable[[list[str]], Iterable[SchedulerEntry]]
 class SchedulerListing:
     """Keeps tenure's job list in sync with a scheduler's entries, for as long as that scheduler is the leader.
 
-    Most of the work happens in a background thread, so that it does not delay the scheduler. Only ``paused`` and
-    ``finish`` make blocking calls to the backend.
+    Most of the work happens in a background thread, so that it does not delay the scheduler. Only ``paused``,
+    ``listed`` and ``finish`` make blocking calls to the backend.
 
     Args:
         owner: the name of the scheduler's lease.
@@ -78,6 +78,16 @@ class SchedulerListing:
         """Return whether an operator has paused the entry. Raises CoordinationError if the backend is unavailable."""
         control = without_loop(self._storage.read(Control, self._prefix + name))
         return control is not None and control.paused
+
+    def due(self) -> set[str]:
+        """Return the entries whose time has come, according to this process's scheduler."""
+        now = datetime.now(timezone.utc)
+        return {each.name for each in self._entries([]) if each.next_run is not None and each.next_run <= now}
+
+    def listed(self) -> set[str]:
+        """Return the entries that the leader has registered. Raises CoordinationError."""
+        found = without_loop(self._storage.read_all(Registration)).values()
+        return {about.name.removeprefix(self._prefix) for about in found if about.owner == self._owner}
 
     def note(
         self,

@@ -25,6 +25,7 @@ from tenure.integrations._environment import connect_as_configured
 from tenure.integrations._inside_django import django_settings
 from tenure.integrations._listing import SchedulerEntry, SchedulerListing
 from tenure.integrations._run_claims import TIMEOUT_S, DueClaim, RunClaims, copy_of
+from tenure.integrations._standby import StandbyCheck
 from tenure.runtime import logs
 from tenure.runtime.errors import CoordinationError, UsageError
 from tenure.runtime.extras import extra
@@ -95,6 +96,7 @@ class _LeaderMixin(BaseScheduler):
         self._listing = SchedulerListing(
             coordinator, "apscheduler", leader_name, self._entries, default_name=leader_name == NAME
         )
+        self._standby = StandbyCheck(coordinator, self._listing, leader_name, "leader_name")
         # The names of the periodic jobs that this process has added or seen.
         self._periodic: set[str] = set()
         # The leader latch exists while the scheduler is running, and until its last jobs have finished. The lock is
@@ -258,6 +260,7 @@ class _LeaderMixin(BaseScheduler):
         self._claims.forget(claim, lease)
 
     def _process_jobs(self) -> float | None:
+        self._standby.poll(self._latch)
         return self._round(self._join_election(), self._claim)
 
     def _round(self, lease: Lease | None, claim: Claimer) -> float | None:
@@ -482,6 +485,7 @@ class AsyncIOScheduler(_LeaderMixin, _AsyncIOScheduler):
         self._eventloop.call_soon_threadsafe(super()._run_now, job)
 
     def _claim_all(self) -> tuple[Lease | None, Claimer]:
+        self._standby.poll(self._latch)
         lease = self._join_election()
         now = datetime.now(self.timezone)
         claims: dict[tuple[str, str], DueClaim] = {}

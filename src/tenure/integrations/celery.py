@@ -22,6 +22,7 @@ from tenure.electors.leadership.latch import LeaderLatch
 from tenure.integrations._environment import checked, connect_as_configured
 from tenure.integrations._inside_django import django_settings
 from tenure.integrations._listing import SchedulerEntry, SchedulerListing
+from tenure.integrations._standby import StandbyCheck
 from tenure.runtime import logs
 from tenure.runtime.errors import CoordinationError, LeaseLostError
 from tenure.runtime.extras import extra
@@ -65,6 +66,7 @@ class Scheduler(beat.Scheduler):
         self._coordinator: Coordinator | None = None
         self._latch: LeaderLatch | None = None
         self._listing: SchedulerListing | None = None
+        self._standby: StandbyCheck | None = None
         # Whether the entry most recently passed to ``reserve`` is paused.
         self._entry_paused = False
         # The fencing token of the lease under which the schedule was loaded.
@@ -109,6 +111,8 @@ class Scheduler(beat.Scheduler):
     def _tick(self, latch: LeaderLatch, args: tuple[Any, ...], kwargs: dict[str, Any]) -> float:
         try:
             lease = latch.lease if latch.wait(POLL_S) else None
+            assert self._standby is not None
+            self._standby.poll(latch)
             if lease is None:
                 return 0.0
             if lease.token != self._token:
@@ -135,6 +139,7 @@ class Scheduler(beat.Scheduler):
             self._listing = SchedulerListing(
                 self._coordinator, "celery", self._name, self._entries, default_name=self._name == NAME
             )
+            self._standby = StandbyCheck(self._coordinator, self._listing, self._name, "tenure_beat_name")
         latch = LeaderLatch(
             self._coordinator, self._name, lease_time=conf.get("tenure_beat_lease_time", RENEWED_LEASE_S)
         )

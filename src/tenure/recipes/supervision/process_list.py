@@ -27,11 +27,14 @@ class ProcessList:
     Attributes:
         id: identifies this process in the list, since node ids need not be unique.
         members: the result of the last ``read``, by id.
+        origins: the functions that those members call. See ``SupervisorSettings``.
     """
 
-    def __init__(self, coordinator: AsyncBaseCoordinator, name: str, options: ElectionOptions) -> None:
+    def __init__(self, coordinator: AsyncBaseCoordinator, name: str, options: ElectionOptions, origin: str) -> None:
         self.id = coordinator._backend.loop.entropy(8).hex()
         self.members: dict[str, Member] = {}
+        self.origins: set[str] = set()
+        self._origin = origin
         self.lease_s = arguments.lease_ms(options.lease_time) / 1000
         self._coordinator = coordinator
         self._name = process_list_lease(name)
@@ -42,7 +45,7 @@ class ProcessList:
 
     async def publish(self, *, is_aside: bool, failing: Iterable[str]) -> None:
         """Join, or change what the others see. Metadata cannot change, so that takes a new lease."""
-        metadata = {"member": self.id, "replica": self._replica, "aside": is_aside}
+        metadata = {"member": self.id, "replica": self._replica, "aside": is_aside, "origin": self._origin}
         metadata["failing"] = " ".join(sorted(map(checksum, failing)))
         if self._lease is not None and self._lease.remaining() and metadata == self._published:
             return
@@ -68,6 +71,7 @@ class ProcessList:
 
     async def read(self) -> None:
         holders = (await self._coordinator.group_state(self._name)).leaders
+        self.origins = {str(holder.metadata.get("origin", self._origin)) for holder in holders}
         self.members = {}
         for holder in sorted(holders, key=lambda each: each.token):
             said = holder.metadata
