@@ -21,7 +21,7 @@ STORED = Path(__file__).with_name("stores.json")
 WRITE_ID = "0a1b"
 
 STAMP = b.Stamp("s1", 10.0, 110.5, 111.5)
-LOSS = Loss(1.5, 2.5, 3, copy=True)
+LOSS = Loss(1.5, 2.5, 3, copy=True, only_leases=True)
 EVENT = b.StoredEvent(9, "granted", 100.5, 1, 7, "completed", "1.4 beta", "host é:1")
 HOLDER = b.StoredHolder("a1", 7, 1, "host:1", 2, 10.0, 100.5, STAMP, '{"a":1}', 3.25, ("key",), True, True, True)
 BODIES: list[b.Body] = [

@@ -5,10 +5,15 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
+
 import tenure
+from tenure.core.limits import ELECTION_RECORDS
 from tests.cli.test_any_address import run
-from tests.health.support import await_problems
+from tests.health.support import WITHIN_S, await_problems
 from tests.stores.support_servers import Redis
+from tests.support import eventually
+from tests.support.losses import decided_losses, declare_restore
 from tests.support.real_time import despite_timeouts
 
 
@@ -27,6 +32,24 @@ def test_an_outage_is_followed_by_an_incident(tmp_path: Path) -> None:
             assert "redis: incident" in run(tmp_path, f"health --connect {url}", 1)
             run(tmp_path, f"incident --restored-to 2020-01-01T00:00:00Z --yes --connect {url}")
             await_problems(coordinator)
+
+
+@pytest.mark.shows("P16")
+@pytest.mark.parametrize("persistent", ["yes", "no"])
+def test_a_restart_needs_no_answer_without_records(persistent: str) -> None:
+    with Redis(f"appendonly {persistent}", "appendfsync always").running() as server:
+        url = f"{server.url}?grace=1"
+        with tenure.connect(url, timeout=30) as coordinator, tenure.LeaderLatch(coordinator, "consumer") as latch:
+            eventually(lambda: latch.is_leader and list(coordinator.records.list(ELECTION_RECORDS)), WITHIN_S)
+            declare_restore(coordinator.jobs)
+            server.stop()
+            server.start()
+            assert decided_losses(coordinator)
+            await_problems(coordinator)
+            with tenure.connect(url, timeout=30) as newcomer:
+                await_problems(newcomer)
+                newcomer.records.put("checkpoint", b"")
+            await_problems(coordinator, ("redis", "incident"))
 
 
 def test_a_grace_period_is_a_countdown_and_a_full_store_is_a_problem(tmp_path: Path) -> None:

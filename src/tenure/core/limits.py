@@ -42,10 +42,17 @@ FULL_THRESHOLD: Final = 0.7
 
 # The prefix of the records in which processes publish their elections.
 ELECTION_RECORDS: Final = "tenure.election/"
+# The record with the answers to incidents.
+INCIDENT_RECORD: Final = "job/control/.incidents"
 # The prefix of the leases that the candidates of strategic elections hold.
 CANDIDATE_LEASES: Final = "tenure.candidate/"
 # The longest time for which a leader that steps down can be asked to stay out of the election.
 ASIDE_MAX_S: Final = 24 * 3600
+
+
+def is_application_data(key: str) -> bool:
+    """Return whether somebody would miss this record. Even an application that has only leaders has some others."""
+    return not key.startswith(ELECTION_RECORDS) and key != INCIDENT_RECORD
 
 
 def is_listed(name: str, prefix: bytes = b"") -> bool:

@@ -181,6 +181,8 @@ class Grace:
         if draft.seen.epoch == documents.epoch and self._must_record(durability):
             root.durability = durability
         losses.report_emptied(root, self.root.created)
+        if documents.records.has_seen_data:
+            losses.report_records(root, self._known[1])
         for evidence in documents.write_log.evidence:
             if not losses.apply_evidence(root, evidence):
                 return evidence

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Final, NamedTuple
 
+from tenure.core.limits import is_application_data
 from tenure.stores.rules.bodies import RecordBody
-from tenure.stores.store import Seen
+from tenure.stores.store import RECORDS, Seen
 
 ENTRIES_MAX: Final = 2048
 BYTES_MAX: Final = 4 << 20
@@ -27,15 +28,21 @@ class RecordCache:
     Args:
         enabled: False for a store that reuses versions, where a stale version could match again after the key is
             deleted.
+
+    Attributes:
+        has_seen_data: this process has read or written a record of the application.
     """
 
     def __init__(self, enabled: bool) -> None:
         self._enabled = enabled
         self._entries: OrderedDict[str, Cached] = OrderedDict()
         self._bytes = 0
+        self.has_seen_data = False
 
     def remember(self, key: str, seen: Seen, body: RecordBody) -> None:
         """Cache a record that the store returned. ``body`` must not be modified afterwards."""
+        if not self.has_seen_data and body.value is not None:
+            self.has_seen_data = is_application_data(key.removeprefix(RECORDS))
         earlier = self.take(key)
         if not self._enabled or seen.value is None or body.name:
             return
