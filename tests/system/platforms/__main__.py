@@ -69,11 +69,12 @@ def parse() -> argparse.Namespace:
     add("operations", nargs="*", metavar="OPERATION", help="perform these instead of random ones")
     add("--seed", type=int, default=1, metavar="N", help="fixes the operations, but not their timing (default 1)")
     add("--count", type=int, default=30, metavar="N", help="the number of random operations (default 30)")
+    add("--recover", action="store_true", help="add a recovery halfway, which is never drawn at random")
     add("--dns-ttl", type=int, default=5, metavar="S", help="how long CoreDNS caches an answer (default 5)")
     add("--checkout", type=Path, default=ROOT, metavar="DIR", help="take tenure and deploy/ from another checkout")
     add("--keep", type=Path, metavar="DIR", help="a new directory for the logs")
     options = parser.parse_args()
-    if options.platform in FIXED_RUNS and options.operations:
+    if options.platform in FIXED_RUNS and (options.operations or options.recover):
         parser.error(f"{options.platform} takes no operations")
     known = [name for name in OPERATIONS if (options.platform, name) != ("compose", "drain")]
     if unknown := set(options.operations) - set(known):
@@ -81,6 +82,8 @@ def parse() -> argparse.Namespace:
     if options.keep and (options.keep / "ledger").exists():
         parser.error(f"{options.keep} has the logs of another run: choose a new directory")
     options.operations = options.operations or draw(Random(options.seed), known, options.count)
+    if options.recover:
+        options.operations.insert(len(options.operations) // 2, "recover")
     return options
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Callable
 from datetime import datetime, timezone
@@ -147,7 +148,7 @@ def hang(trial: Trial, random: Random) -> None:
 
 
 def recover(trial: Trial, random: Random) -> None:
-    """two voters are lost with their disks, and an operator follows the guide (never drawn at random)"""
+    """two voters and their disks are lost, and an operator runs what `tenure health` prints (see --recover)"""
     service = trial.service
     _scale_to(trial, VOTERS)
     before = datetime.now(timezone.utc).isoformat()
@@ -155,8 +156,10 @@ def recover(trial: Trial, random: Random) -> None:
     service.crash([each.machine for each in lost])
     service.destroy(lost)
     health = "kubectl exec statefulset/shop -- tenure health 2>&1 || true"
-    wait(lambda: "tenure recover" in service.run(health), "`tenure health` advises a recovery")
-    service.run(typed("docs/guide.md", "tenure recover"))
+    # A new replica that has not found the survivor yet may advise --empty, if the data is lost. It is not.
+    advice = re.compile(r"run '(tenure recover --connect \S+)'")
+    command, *_ = wait(lambda: advice.findall(service.run(health)), "`tenure health` advises a recovery")
+    service.run(typed("docs/guide.md", "tenure recover").replace("tenure recover", command))
     service.replace_destroyed()
     service.run(f"BEFORE={before}\n" + typed("docs/guide.md", "tenure incident"))
     for order in trial.unshipped():
