@@ -16,6 +16,7 @@ from tenure.cluster.raft.progress import Peer
 from tenure.cluster.raft.runtime import Runtime
 from tenure.runtime import logs
 from tenure.runtime.errors import UsageError
+from tenure.runtime.text import program
 
 logger = logs.Logger(__name__)
 
@@ -96,16 +97,16 @@ class Members(MembersFields):
         if self.joined and listed != self._configured:
             logger.warning(
                 "raft.peers_ignored node=%s kept=%s told=%s the configured members differ from those in the log and "
-                "are ignored; use 'members add' and 'members remove' to change the members",
-                self._me, ",".join(listed), ",".join(self._configured),
+                "are ignored; to change the members, see '%s members --help'",
+                self._me, ",".join(listed), ",".join(self._configured), program(),
             )  # fmt: skip
         known = {name for names in (self._meta.formed, *(each.names for each in self.lists)) for name in names}
         if self.joined and self._me not in known:
             logger.warning(
                 "raft.not_member node=%s members=%s this node's address is not in the member list, so it cannot take "
-                "part in elections; add it with 'members add', or, if a majority of the nodes changed address, use "
-                "'recover' to start a new group with the new addresses",
-                self._me, ",".join(listed),
+                "part in elections; see '%s members add --help', or, if a majority of the nodes changed address, "
+                "'%s recover --help' to start a new group with the new addresses",
+                self._me, ",".join(listed), program(), program(),
             )  # fmt: skip
 
     def _check_directory_owner(self) -> None:
@@ -126,7 +127,8 @@ class Members(MembersFields):
             raise UsageError(
                 f"the data directory belongs to node {owner}, but this node is {me}, "
                 "which is not a member of its Raft group",
-                f"start the node as {owner} (--advertise), or use 'recover' to start a new group from its data",
+                f"start the node as {owner} (--advertise), "
+                f"or see '{program()} recover --help' to start a new group from its data",
             )
         if me in formed and me in listed and not self._meta.member_since:
             raise UsageError(

@@ -30,6 +30,7 @@ from tenure.cluster.raft.runtime import Runtime
 from tenure.cluster.storage import TERM, Meta
 from tenure.runtime import logs
 from tenure.runtime.errors import UsageError
+from tenure.runtime.text import program
 
 logger = logs.Logger(__name__)
 
@@ -171,12 +172,15 @@ class Membership:
         if len(members.names) - len(blank) >= members.majority:
             hint = (
                 "a majority of the members must be running and able to reach each other; "
-                "if they are permanently lost, see 'recover --help'"
+                f"if they are permanently lost, see '{program()} recover --help'"
             )
         elif self._runtime.config.ephemeral:
             hint = "a majority of the ephemeral nodes restarted and lost their state; stop all nodes, then start them"
         else:
-            hint = "a majority lost its data and cannot elect a leader; restore the data, or see 'recover --help'"
+            hint = (
+                "a majority lost its data and cannot elect a leader; "
+                f"restore the data, or see '{program()} recover --help'"
+            )
         return f"unreached={','.join(unreached) or '-'} without_data={','.join(blank) or '-'} hint={hint}"
 
     def _has_lost_its_data(self, other: Hello | None) -> bool:

@@ -32,6 +32,7 @@ from tenure.cluster.server.context import TICK, Handlers, Responder
 from tenure.cluster.server.handlers import change_group
 from tenure.runtime import logs
 from tenure.runtime.env import Timer
+from tenure.runtime.text import program
 
 logger = logs.Logger(__name__)
 
@@ -200,7 +201,7 @@ class Manager:
                 respond(reply)
             return
         if operation[0] == Op.MEMBER_ADD:
-            hint = "start the replica with the same discover=, and use 'members resize' if you want more voters"
+            hint = f"start the replica with the same discover=; for more voters, run '{program()} members resize N'"
         else:
             hint = "stop the replica, and its vote moves; a voter that is already down is removed after replace_after"
         respond(replies.refused("a managed Raft group chooses its own voters", hint, again=False))

@@ -110,7 +110,7 @@ def _interpreter() -> str:
             return path
     raise UsageError(
         f"node_process=True needs a Python interpreter, but this program runs in {sys.executable!r}",
-        f"run '{program()} node' beside the program, and use tenure.connect",
+        f"run a node beside the program (see '{program()} node --help'), and use tenure.connect",
     )
 
 

@@ -499,7 +499,7 @@ class Replica(NodeOwner):
         if counts[0] != counts[1]:
             logger.warning(
                 "replica.settings_differ node=%s group=%r configured=%r the replica follows the group, which "
-                "'%s members resize' changes",
+                "'%s members resize N' changes",
                 self.address, *(f"managed with {count} voters" if count else "static" for count in counts), program(),
             )  # fmt: skip
         if not view.status.voters and self.address not in view.members:

@@ -13,6 +13,7 @@ from tenure.cluster.recovery.backup import ID_BYTES, Backup, encode
 from tenure.cluster.server import replies
 from tenure.runtime import logs
 from tenure.runtime.env import Timer
+from tenure.runtime.text import program
 
 logger = logs.Logger(__name__)
 
@@ -71,7 +72,7 @@ class Backups:
             )
             hint = (
                 "try another node; if no node can provide a backup, "
-                "stop this one and run 'recover' on its data directory"
+                f"stop this one and recover from its data directory: see '{program()} recover --help'"
             )
             reply(replies.refused(text, hint, again=True))
             return

@@ -48,7 +48,12 @@ def beat(stack: ExitStack, url: str, work: Callable[..., None]) -> Callable[[], 
 
 
 @pytest.mark.parametrize(
-    ("start", "name"), [(supervisor, "supervisor"), (apscheduler, "apscheduler"), (beat, "celery-beat")]
+    ("start", "name"),
+    [
+        (supervisor, "supervisor"),
+        (apscheduler, "apscheduler"),
+        pytest.param(beat, "celery-beat", marks=pytest.mark.campaign),
+    ],
 )
 def test_another_program_under_the_default_name_is_a_problem(
     start: Start, name: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture

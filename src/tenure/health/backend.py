@@ -188,7 +188,10 @@ def _missing_voters(group: GroupFacts) -> Iterator[_Found]:
                 yield _Found("voter_missing", f"{message}: {refusal}.", silent_s, address)
                 continue
             if not group.wanted_voters:
-                remedy = f"if it is permanently lost, replace it with '{program()} members add' and 'remove {address}'"
+                remedy = (
+                    f"if it is permanently lost, start a new node, and run '{program()} members add HOST:PORT' "
+                    f"and '{program()} members remove {address}'"
+                )
             elif group.spares:
                 remedy = "search the Raft leader's log for group.step_failed to see why no spare has replaced it"
             else:

@@ -108,3 +108,33 @@ def test_rollout_stops_at_the_first_replica_with_an_unusable_certificate(
         machines.renew(host)
         eventually(restarted.rollout_ready, WITHIN_S)
         await_problems(operator)
+
+
+def test_advertised_name_must_resolve_to_the_node(
+    fleet: Fleet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    names: dict[str, list[str]] = {"shop-1.shop": []}
+    resolve_names(monkeypatch, names)
+    authority = Authority(tmp_path)
+    (port,) = free_ports(1)
+    address, operator = f"127.0.0.1:{port}", authority.issue("operator")
+    files = authority.issue("node", "*.shop")
+    fleet.start(address, advertise=f"shop-1.shop:{port}", discover=None, single=True, tls=files)
+    with pytest.raises(tenure.Unavailable, match="does not resolve to it"):
+        tenure.connect(address, tls=operator, timeout=4)
+    names["shop-1.shop"] = ["127.0.0.1"]
+    tenure.connect(address, tls=operator, timeout=WITHIN_S).close()
+
+
+@pytest.mark.campaign
+@pytest.mark.parametrize("leads", [False, True])
+def test_new_process_reports_the_one_voter_whose_certificate_has_expired(machines: Machines, leads: bool) -> None:
+    leader = machines.fleet.leader()
+    address = next(each for each in machines.fleet.running if (each == leader) is leads)
+    machines.renew(address.partition(":")[0], timedelta(seconds=4))
+
+    def is_reported() -> bool:
+        with machines.connect() as operator:
+            return any(address in each.message and "has expired" in each.message for each in operator.problems())
+
+    eventually(is_reported, WITHIN_S)

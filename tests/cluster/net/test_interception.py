@@ -147,3 +147,19 @@ def test_relay_that_terminates_tls_is_refused(certificates: dict[str, Credential
         assert not node.clients
 
     run(work)
+
+
+def test_self_signed_file_needs_no_name_for_the_address(tmp_path: Path) -> None:
+    """So a survivor can be recovered although DNS no longer lists it."""
+
+    async def work(env: RealEnv) -> None:
+        files = self_signed(tmp_path)
+        (node,) = await mesh(env, 1, tls=Credentials(files))
+        connection, welcome = await open_client(
+            env, Address.parse(node.address), client(), [SECRET], 30.0, Credentials(files)
+        )
+        assert welcome.node_id == node.address
+        connection.close()
+        await node.stop()
+
+    run(work)

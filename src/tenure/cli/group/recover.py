@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import shlex
 from dataclasses import replace as changed
 from typing import TYPE_CHECKING, Any
 
@@ -21,6 +22,7 @@ from tenure.cluster.platform.files import (
     resolved_path,
 )
 from tenure.runtime.errors import UsageError
+from tenure.runtime.text import program
 
 if TYPE_CHECKING:
     from tenure.cluster.recovery.backup import NewGroupState
@@ -195,8 +197,9 @@ def _report(args: argparse.Namespace, survivor: SurvivingData, state: NewGroupSt
             # Every node must use the same --longest-lease, because the new cluster id is derived from it.
             longest = f" --longest-lease {args.longest_lease}" if args.longest_lease else ""
             emit(
-                f"next            run 'snapshot restore {args.save}{longest}' for each other member, then start all "
-                "nodes\n"
+                f"next            for each other member, run '{program()} snapshot restore {shlex.quote(args.save)} "
+                f"--listen ADDRESS --peers {','.join(report['members'])}{longest}' with its --data-dir, "
+                "then start all nodes\n"
             )
     else:
         emit("nothing was changed; run the command again with --yes to recover\n")

@@ -99,8 +99,8 @@ def _check_empty(args: argparse.Namespace, survivors: Survivors) -> None:
     if not survivors.holders and not args.empty:
         raise UsageError(
             "no survivor has data, so nothing says how long the old leases last",
-            "start a replica that has data, or see 'snapshot restore --help'; to start again without any records, pass "
-            "--empty --longest-lease S with the longest lease time that your applications use",
+            f"start a replica that has data, or see '{program()} snapshot restore --help'; to start again without any "
+            "records, pass --empty --longest-lease S with the longest lease time that your applications use",
         )
 
 

@@ -121,7 +121,7 @@ class PostgresStore(Store):
             for (publication,) in self._run(_PUBLICATIONS, deadline):
                 logger.warning(
                     "store.tables_published publication=%s hint=logical replication stops until the subscribers "
-                    "also have tenure's new tables. Run the SQL from %s init --print on each subscriber",
+                    "also have tenure's new tables. Run the SQL from '%s init --print' on each subscriber",
                     publication.decode(errors="replace"),
                     program(),
                 )

@@ -1,0 +1,132 @@
+"""The advice about jobs works with the guide's secret and certificate."""
+
+from __future__ import annotations
+
+import time
+from datetime import datetime
+
+import pytest
+
+import tenure
+from tenure.jobs.model.records import Cursor, Skip
+from tenure.jobs.model.times import run_id
+from tenure.jobs.storage import JobStorage
+from tenure.runtime.steps import without_loop
+from tests.advice.support import WITHIN_S, Operator
+from tests.support import eventually
+from tests.support.losses import declare_restore, open_incident
+
+DAY_MS = 86_400_000
+
+
+def today_ms() -> int:
+    return int(time.time() * 1000) // DAY_MS * DAY_MS
+
+
+def test_job_is_misspelt(shop: tenure.Coordinator, operator: Operator) -> None:
+    tenure.job(shop, "mail")(lambda run: None).run("a")
+    assert "mail" in operator.follow("api._unknown: jobs list", operator.run("jobs pause mial", 2))
+    assert "mail" in operator.follow("job_runs.not_registered: jobs list", operator.run("jobs retry mial --failed", 2))
+
+
+def test_runs_have_failed(
+    shop: tenure.Coordinator, operator: Operator, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("tenure.cli.job_admin.jobs.ROWS_MAX", 1)
+    monkeypatch.setattr("tenure.jobs.model.logs.FAILURES_LOGGED_MAX", 1)
+    job = tenure.job(shop, "mail", max_attempts=1)(lambda run: 1 / 0)
+    for id in ("first", "second"):
+        job.run(id)
+    listed = operator.follow("logs.add: jobs list", operator.sees("job.log_limited", lambda: caplog.text), "", 1)
+    assert "2 failed" in listed
+    assert "second" in operator.follow("jobs._runs_table: jobs list", listed, "", 1, JOB="mail")
+    assert "ZeroDivisionError" in operator.follow("jobs._show_job: jobs failures", operator.run("jobs show mail"))
+    for selection in ("--failed", "--prefix sec"):
+        question = operator.run(f"jobs cancel mail {selection}", 2)
+        assert "second" in operator.follow("job_runs.cancel: jobs list", question, "", 1)
+
+
+def test_runs_are_in_doubt(shop: tenure.Coordinator, operator: Operator) -> None:
+    job = tenure.job(shop, "mail", max_attempts=1)(lambda run: run.step("send", lambda key: 1 / 0))
+    job.run("a")
+    operator.follow("health._in_doubt: jobs resolve", operator.sees("in_doubt"), "--done")
+    job.run("b")
+    shown = operator.follow("job_runs.resolve: jobs show", operator.run("jobs resolve mail b --not-done", 2), ID="b")
+    operator.follow("jobs._show: jobs resolve", shown, "--done")
+    assert [job.run(id).state for id in "abc"] == ["done", "done", "in_doubt"]
+    assert "send" in operator.follow("job_runs.cancel: jobs show", operator.run("jobs cancel mail c"))
+
+
+def test_result_could_not_be_stored(shop: tenure.Coordinator, operator: Operator) -> None:
+    job = tenure.job(shop, "mail", max_attempts=1)(lambda run: run.step("send", lambda key: object()).upper())
+    for id in "ab":
+        job.run(id)
+        shop.jobs.retry("mail", id)
+        assert job.run(id).state == "failed"
+    error = shop.jobs.run("mail", "a").error or ""
+    operator.follow("placeholder.permanent: jobs resolve --step --done --result", error, JOB="mail", ID="a", JSON='"x"')
+    last_line = operator.run("jobs show mail b").splitlines()[-1]
+    operator.follow("jobs._show: jobs resolve --step --done --result", last_line, JSON='"x"')
+    assert [job.run(id).state for id in "ab"] == ["done", "done"]
+
+
+def test_writes_were_lost(shop: tenure.Coordinator, operator: Operator, caplog: pytest.LogCaptureFixture) -> None:
+    sent: list[str] = []
+    job = tenure.job(shop, "mail")(lambda run: run.step("send", lambda key: sent.append(run.id)))
+    for id in "ab":
+        job.submit(id)
+    open_incident(shop)
+    with job:
+        with pytest.raises(tenure.CoordinationError) as outdated:
+            shop.jobs.answer_incident("nothing_lost", id=1)
+        for shown in (
+            operator.follow("recovery._changed: incident", str(outdated.value), "", 1),
+            operator.follow("recovery.incident_problems: incident", operator.sees("incident"), "", 1),
+            operator.follow("logs.log_incident: incident", operator.sees("job.incident", lambda: caplog.text), "", 1),
+        ):
+            assert "--restored-to" in shown
+        declare_restore(shop.jobs)
+        advice = operator.sees("--incident")
+        operator.follow("health._in_doubt: jobs resolve --done", advice, ID="a")
+        operator.follow("health._in_doubt: jobs resolve --incident --not-done", advice, "--yes")
+        eventually(lambda: not list(shop.jobs.runs("mail")), WITHIN_S)
+    assert sent == ["b"]
+
+
+def test_times_were_skipped(shop: tenure.Coordinator, operator: Operator) -> None:
+    today = today_ms()
+    first, second, third = (run_id(today - days * DAY_MS) for days in (4, 3, 2))
+    skipped = Skip(today - 4 * DAY_MS, today - DAY_MS, "missed", reported=True)
+    assert without_loop(JobStorage(shop).write("report", Cursor(last_ms=today, skipped=[skipped])))
+    broken = {third}
+
+    def report(run: tenure.jobs.Run) -> None:
+        assert run.id not in broken
+
+    with tenure.job(shop, "report", cron="0 0 * * *", max_attempts=1)(report):
+        advice = operator.sees("skipped")
+        refused = operator.run("jobs run report --due 2001-01-01T00:00:00Z", 2)
+        assert "missed" in operator.follow("backfill._check_skipped: jobs show", refused)
+        requested = operator.follow("health._skipped: jobs run --due", advice)
+        assert "report" in operator.follow("job_runs._report_request: jobs show", requested)
+        operator.follow("api.submit: jobs run --due", operator.run(f"jobs submit report {second} --yes", 2))
+        question = operator.run("jobs run report", 2)
+        operator.follow("job_runs._confirm_extra_run: jobs run --due", question, TIME=third)
+        eventually(lambda: list(shop.jobs.runs("report", state="failed")), WITHIN_S)
+        broken.clear()
+        operator.follow("job_runs._confirm_extra_run: jobs retry", question, ID=third)
+        eventually(lambda: {shop.jobs.run("report", id).state for id in (first, second, third)} == {"done"}, WITHIN_S)
+        operator.follow("health._skipped: jobs dismiss --only", advice)
+        operator.sees("no problems")
+
+
+def test_clock_was_ahead(shop: tenure.Coordinator, operator: Operator) -> None:
+    ahead = today_ms() + 9 * DAY_MS
+    assert without_loop(JobStorage(shop).write("report", Cursor(last_ms=ahead, next_ms=ahead + 1000)))
+    due: list[datetime] = []
+    with tenure.scheduled(shop, "report", every=1)(due.append):
+        advice = operator.sees("stop the job's workers")
+    eventually(lambda: not shop.jobs.state("report").workers, WITHIN_S)
+    operator.follow("health._clock_ahead: jobs forget", advice)
+    with tenure.scheduled(shop, "report", every=1)(due.append):
+        eventually(lambda: due, WITHIN_S)
