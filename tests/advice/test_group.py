@@ -35,7 +35,11 @@ class Group:
 
     def static(self, *addresses: str, peers: list[str]) -> None:
         for address in addresses:
-            settings = {"advertise": named(address), "peers": list(map(named, peers)), "replace_after": 1}
+            settings: dict[str, Any] = {
+                "advertise": named(address),
+                "peers": list(map(named, peers)),
+                "replace_after": 1,
+            }
             self.fleet.start(address, discover=None, ready_timeout=0, **settings, **self._credentials)
 
     def write(self) -> None:

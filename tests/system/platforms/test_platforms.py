@@ -65,6 +65,6 @@ def test_systemd_units_restart_and_hand_over_the_lock(tmp_path: Path) -> None:
 def test_documented_repairs_and_random_operations(tmp_path: Path) -> None:
     """This is one test, because two cores cannot carry two of the long runs at once."""
     all_pass(tmp_path / "repairs", "statefulset swap recover", "standalone")
-    all_pass(tmp_path / "swap", "compose swap")
+    all_pass(tmp_path / "swap", "compose swap recover")
     for platform in PLATFORMS:
         all_pass(tmp_path / platform, f"{platform} --seed={first_seed()}")
