@@ -113,6 +113,29 @@ def test_recover_with_peers_saves_state_for_other_nodes(
     assert "--save is required" in capsys.readouterr().err
     assert run([*call, "--save", "for-others"], prog="tenure") == 0
     first = json.loads(capsys.readouterr().out)
+    other = ["--listen", MEMBERS[1], "--peers", ",".join(MEMBERS), "--data-dir", "second", "--json"]
+    assert run(["snapshot", "restore", "for-others", *other], prog="tenure") == 0
+    second = json.loads(capsys.readouterr().out)
+    assert (first["cluster_id"], first["index"], first["term"]) == (
+        second["cluster_id"],
+        second["index"],
+        second["term"],
+    )
+
+
+@pytest.mark.parametrize("longest", [(), ("--longest-lease", "700.25")])
+def test_suggested_restore_command_gives_same_cluster_id(
+    longest: tuple[str, ...],
+    tmp_path: Path,
+    env: RealEnv,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    write_survivor(env, tmp_path / "data")
+    assert run(["recover", *GROUP, "--data-dir", "data", "--save", "for-others", *longest, "--yes"], prog="tenure") == 0
+    output = capsys.readouterr().out
+    (restore,) = re.findall(r"^next .* run 'tenure (.*?)'", output, re.MULTILINE)
     assert run([*restore.replace("ADDRESS", MEMBERS[1]).split(), "--data-dir", "second"], prog="tenure") == 0
     of_one, of_another = (
         re.findall(r"^cluster id +(\w+)", text, re.MULTILINE) for text in (output, capsys.readouterr().out)
