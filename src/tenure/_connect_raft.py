@@ -10,7 +10,7 @@ from typing import Any
 
 from tenure._connect import awaitable
 from tenure._coordinator import AsyncCoordinator, Coordinator
-from tenure._settings import CONNECT, Variables, argument, check_one_group, log_misspellings, refuse_namespace
+from tenure._settings import Variables, argument, check_one_backend, log_misspellings, refuse_namespace
 from tenure.cluster.client.backend import RaftBackend
 from tenure.cluster.config import READY_TIMEOUT_S, NodeConfig, node_config
 from tenure.cluster.local import open_local
@@ -152,18 +152,8 @@ def replica_config(given: Mapping[str, Any], environ: Variables) -> NodeConfig:
             "on a laptop, set TENURE_LISTEN=127.0.0.1:7101 and TENURE_SINGLE=1; to use TENURE_CONNECT, call connect()",
         )
     refuse_namespace(environ)
-    check_one_group(given, environ)
-    config = node_config(**{name: argument(name, given, environ) for name in inspect.signature(node_config).parameters})
-    # The variable may be there for the command line, and name this very group.
-    if target := CONNECT.value_in(environ):
-        listed = config.discover if isinstance(config.discover, tuple) else ()
-        nodes = {str(each) for each in (config.listen, config.address, *config.peers, *listed)}
-        if isinstance(target, str) or nodes.isdisjoint(target):
-            raise UsageError(
-                "TENURE_CONNECT selects another backend than the Raft group of join()",
-                "remove the variable, or call connect() to use that backend",
-            )
-    return config
+    check_one_backend(given, environ)
+    return node_config(**{name: argument(name, given, environ) for name in inspect.signature(node_config).parameters})
 
 
 def local(*, node_id: str | None = None) -> Coordinator:

@@ -60,9 +60,10 @@ class Parser(argparse.ArgumentParser):
     def finish(self, found: argparse.Namespace, environ: Mapping[str, str] | None = None) -> argparse.Namespace:
         """Convert the parsed strings, and fill in missing options from the environment. Raises UsageError.
 
-        ``found.typed`` is set to the options that were on the command line.
+        ``found.typed`` is set to the options that were on the command line, and ``found.environ`` to the variables.
         """
         environ = os.environ if environ is None else environ
+        found.environ = environ
         found.typed = [option for option in self.options if getattr(found, option.dest) is not None]
         targets = self._alternatives(CONNECT)
         is_client = any(option.variable == CONNECT.variable for option in targets)

@@ -314,19 +314,51 @@ def is_raft_target(target: object) -> bool:
     return True
 
 
-def two_backends(target: str, group: str) -> UsageError:
-    """Return the error for two settings that conflict. It omits their values, which may contain a password."""
+def check_one_backend(given: Mapping[str, Any], environ: Variables, label: Callable[[str], str] = "{}=".format) -> None:
+    """Raise UsageError if the settings select two backends. It omits their values, which may contain a password.
+
+    Args:
+        given: the arguments of ``connect`` or ``join``, each of which replaces its own variable.
+        label: returns what the user calls an argument.
+    """
+    values: dict[str, Any] = {}
+    sources: dict[str, str] = {}
+    for name in ("target", "single", "peers", "discover", "listen", "advertise"):
+        option = CONNECT if name == "target" else SETTINGS[name.upper()]
+        if given.get(name) is not None:
+            values[name] = given[name]
+            sources[name] = label(name)
+        else:
+            values[name] = option.value_in(environ) if name == "single" else option.text_in(environ)
+            sources[name] = option.variable
+    groups = [sources[name] for name in ("single", "peers", "discover") if values[name]]
+    # ``NodeConfig`` checks the arguments against each other.
+    if len(groups) > 1 and any(source.startswith(PREFIX) for source in groups):
+        raise _two_backends(groups[0], groups[-1])
+    for name in map(str.lower, GROUP_KEYS):
+        if values["target"] and values[name] and not _targets_own_group(values):
+            raise _two_backends(sources["target"], sources[name])
+
+
+def _targets_own_group(values: Mapping[str, Any]) -> bool:
+    """A node may share its environment with the clients that connect to it."""
+
+    def listed(name: str) -> set[str]:
+        value = values[name]
+        return set(map(str, value) if isinstance(value, (list, tuple)) else name_list(str(value)))
+
+    nodes = listed("listen") | listed("advertise") | listed("peers") | listed("discover")
+    host, _, port = str(values["listen"]).rpartition(":")
+    if host in ("0.0.0.0", "[::]") and not values["discover"]:
+        nodes |= {f"{loopback}:{port}" for loopback in ("127.0.0.1", "[::1]", "localhost")}
+    return not nodes.isdisjoint(listed("target"))
+
+
+def _two_backends(target: str, group: str) -> UsageError:
     return UsageError(
         f"{target} and {group} are both set, and each selects a backend",
         f"remove {target} to use the Raft group of {group}, or else remove {group}",
     )
-
-
-def _check_one_backend(target: object, source: str, environ: Variables) -> None:
-    # A standalone node may share its environment with the commands that connect to it.
-    for key in ("DISCOVER",) if is_raft_target(target) else GROUP_KEYS:
-        if SETTINGS[key].text_in(environ):
-            raise two_backends(source, PREFIX + key)
 
 
 def client_target(environ: Variables) -> str:
@@ -334,14 +366,12 @@ def client_target(environ: Variables) -> str:
 
     Raises UsageError if they select two backends.
     """
+    check_one_backend({}, environ)
     if target := CONNECT.text_in(environ):
-        _check_one_backend(target, CONNECT.variable, environ)
         return target
-    nodes = list(SETTINGS["PEERS"].value_in(environ))
     if DISCOVER.text_in(environ):
-        if nodes:
-            raise two_backends("TENURE_PEERS", DISCOVER.variable)
         return ""
+    nodes = list(SETTINGS["PEERS"].value_in(environ))
     if listen := SETTINGS["LISTEN"].value_in(environ):
         nodes.append(str(SETTINGS["ADVERTISE"].value_in(environ) or listen))
     return ",".join(dict.fromkeys(nodes))
@@ -416,14 +446,12 @@ def connect_arguments(given: Mapping[str, Any], environ: Variables) -> dict[str,
     log_misspellings(environ)
     target, discover = given.get("target"), given.get("discover")
     credentials = environ
-    if discover is not None:
-        if target is not None:
-            raise UsageError("a target and discover= cannot be used together", "pass only one of them")
-        for option in (CONNECT, SETTINGS["PEERS"]):
-            if option.text_in(environ):
-                raise two_backends(option.variable, "discover=")
-    elif target is None:
-        target, discover = client_target(environ) or None, DISCOVER.value_in(environ)
+    if target is not None and discover is not None:
+        raise UsageError("a target and discover= cannot be used together", "pass only one of them")
+    check_one_backend(given, environ, lambda name: "the target of connect()" if name == "target" else f"{name}=")
+    if target is None and discover is None:
+        target = client_target(environ) or None
+        discover = None if target else DISCOVER.value_in(environ)
         if target is None and discover is None:
             raise UsageError(
                 f"{CONNECT.variable} is not set",
@@ -431,7 +459,6 @@ def connect_arguments(given: Mapping[str, Any], environ: Variables) -> dict[str,
                 "tenure out",
             )
     elif not is_raft_target(target):
-        _check_one_backend(target, "the target of connect()", environ)
         # They belong to the nodes in TENURE_CONNECT, which the argument replaces.
         credentials = {}
     namespace = given.get("namespace")
@@ -442,15 +469,3 @@ def connect_arguments(given: Mapping[str, Any], environ: Variables) -> dict[str,
         **{name: argument(name, given, environ) for name in ("node_id", "timeout")},
         **{name: argument(name, given, credentials) for name in ("secret", "tls")},
     }
-
-
-def check_one_group(given: Mapping[str, Any], environ: Variables) -> None:
-    """Raise UsageError if a variable selects another group than the other settings of ``join``."""
-    sources = [
-        PREFIX + name.upper() if given.get(name) is None else f"{name}="
-        for name in ("single", "peers", "discover")
-        if argument(name, given, environ)
-    ]
-    # ``NodeConfig`` checks the arguments against each other.
-    if len(sources) > 1 and any(source.startswith(PREFIX) for source in sources):
-        raise two_backends(sources[0], sources[-1])

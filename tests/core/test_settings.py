@@ -17,6 +17,7 @@ from tenure._settings import SETTINGS, log_misspellings
 from tenure.cli.main import COMMANDS, actions_of, make_parser
 from tenure.cluster import Tls
 from tenure.integrations._environment import connect_as_configured
+from tests.advice.support import Operator
 from tests.cli.support_cli import tenure as command
 from tests.support.nodes import free_ports
 
@@ -86,9 +87,11 @@ def test_join_accepts_a_connect_variable_that_names_its_own_group() -> None:
         ({}, tenure.join, "TENURE_LISTEN is not set"),
         ({"discover": "shop:7101"}, lambda: tenure.join(ADDRESS, single=True), "single= and TENURE_DISCOVER"),
         ({"peers": "shop:7101"}, lambda: tenure.join(ADDRESS, discover=ADDRESS), "TENURE_PEERS and discover="),
-        ({"connect": STORE}, lambda: tenure.join(ADDRESS, single=True), "TENURE_CONNECT selects another"),
-        ({"connect": "shop:7101"}, lambda: tenure.join(ADDRESS, single=True), "TENURE_CONNECT selects another"),
+        ({"connect": STORE}, lambda: tenure.join(ADDRESS, single=True), "TENURE_CONNECT and listen="),
+        ({"connect": "shop:7101"}, lambda: tenure.join(ADDRESS, single=True), "TENURE_CONNECT and listen="),
         ({"discover": "shop:7101"}, lambda: tenure.connect(STORE), "and TENURE_DISCOVER are both set"),
+        ({"discover": "shop:7101"}, lambda: tenure.connect(ADDRESS), "and TENURE_DISCOVER are both set"),
+        ({"peers": "shop:7101"}, lambda: tenure.connect(ADDRESS), "and TENURE_PEERS are both set"),
         ({"listen": ADDRESS}, lambda: tenure.connect("local"), "and TENURE_LISTEN are both set"),
         ({"connect": STORE}, lambda: tenure.connect(discover=ADDRESS), "TENURE_CONNECT and discover="),
         ({"namespace": "a"}, lambda: tenure.join(ADDRESS, single=True), "NAMESPACE only applies to stores"),
@@ -154,3 +157,9 @@ def test_other_variables_are_not_taken_for_misspellings(caplog: pytest.LogCaptur
     names += [f"TENURE_{name}" for name in (*SETTINGS, *own, *of_kubernetes)]
     log_misspellings(dict.fromkeys(names, "1"))
     assert not caplog.text
+
+
+def test_dashboard_reads_its_passwords_from_the_commands_variables() -> None:
+    operator = Operator()
+    operator.variables["TENURE_ADMIN_PASSWORD"] = "short"
+    assert "16" in operator.run("web --connect memory:", None)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import os
 from typing import Final
 
 from tenure._options import Parser, open_coordinator
@@ -57,14 +56,14 @@ def declare(parser: Parser) -> None:
     )
 
 
-def _password(variable: str) -> str | None:
-    return checked_password(os.environ.get(variable, "").strip(), variable)
+def _password(args: argparse.Namespace, variable: str) -> str | None:
+    return checked_password(args.environ.get(variable, "").strip(), variable)
 
 
 def execute(args: argparse.Namespace) -> int:
     # Passwords have no options, because every user of the machine can read a command line.
-    viewer_password = _password("TENURE_VIEWER_PASSWORD")
-    admin_password = _password("TENURE_ADMIN_PASSWORD")
+    viewer_password = _password(args, "TENURE_VIEWER_PASSWORD")
+    admin_password = _password(args, "TENURE_ADMIN_PASSWORD")
     if not (viewer_password or admin_password or args.insecure):
         hint = "set TENURE_VIEWER_PASSWORD or TENURE_ADMIN_PASSWORD, or pass --insecure for read-only access"
         raise UsageError("the dashboard needs a password", hint)

@@ -11,7 +11,16 @@ from typing import Any, TypeAlias
 from tenure._connect import open_client
 from tenure._coordinator import Coordinator
 from tenure._options import Parser
-from tenure._settings import CONNECT, DISCOVER, GROUP_KEYS, PREFIX, SETTINGS, connect_arguments, name_list, two_backends
+from tenure._settings import (
+    CONNECT,
+    DISCOVER,
+    GROUP_KEYS,
+    PREFIX,
+    SETTINGS,
+    check_one_backend,
+    connect_arguments,
+    name_list,
+)
 from tenure.runtime.errors import UsageError
 from tenure.stores import lookup
 
@@ -36,14 +45,18 @@ def checked(settings: object) -> dict[str, Any]:
 def target_of(settings: Settings) -> Any:
     """Return the connection string or the function that creates the coordinator, or "" if neither is in use.
 
-    Raises UsageError if a key for a Raft group is set too, whether in the settings or in the environment.
+    Raises UsageError if another backend is selected too, whether in the settings or in the environment.
     """
     given = lookup.unwrap(settings.get("CONNECT"))
     target = given or CONNECT.text_in(os.environ)
-    for key in GROUP_KEYS if target else ():
-        # A function that creates the coordinator may read the variables itself.
-        if settings.get(key) or (_is_set(settings, key) and not callable(target)):
-            raise two_backends("CONNECT" if given else CONNECT.variable, key if settings.get(key) else f"TENURE_{key}")
+    if target:
+        arguments = {key.lower(): settings.get(key) or None for key in (*GROUP_KEYS, "ADVERTISE")}
+        check_one_backend(
+            {**arguments, "target": given or None},
+            # A function that creates the coordinator may read the variables itself.
+            {} if callable(target) else os.environ,
+            lambda name: "CONNECT" if name == "target" else name.upper(),
+        )
     return target
 
 
@@ -57,7 +70,7 @@ def is_configured(settings: Settings) -> bool:
 
 def embeds_node(settings: Settings) -> bool:
     """Return whether the application's long-running processes run a Raft node."""
-    return not target_of(settings) and _is_set(settings, "LISTEN")
+    return not callable(target_of(settings)) and _is_set(settings, "LISTEN")
 
 
 def _text(value: object) -> str:
