@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import ExitStack
+from datetime import datetime, timezone
+from unittest import mock
 
 import pytest
 
 import tenure
+from tenure.integrations._listing import SchedulerEntry, SchedulerListing
+from tenure.integrations._standby import StandbyCheck
 from tests.health.support import WITHIN_S, await_problems
 from tests.support import eventually
 
@@ -74,3 +78,18 @@ def test_another_program_under_the_default_name_is_a_problem(
         theirs.close()
         await_problems(operator)
     assert all("cleanup" in each for each in caplog.messages if "election.name_shared" in each)
+
+
+@pytest.mark.parametrize(("common", "is_reported"), [("reports", False), ("celery.backend_cleanup", True)])
+def test_release_that_adds_an_entry_is_not_another_program(
+    common: str, is_reported: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("tenure.integrations._standby.CHECK_S", 0.0)
+    monkeypatch.setattr(SchedulerListing, "listed", lambda _: {common, "old"})
+    entries = [SchedulerEntry(name, "", datetime.now(timezone.utc), None) for name in (common, "new")]
+    with tenure.local() as coordinator, tenure.Lock(coordinator, "beat"):
+        listing = SchedulerListing(coordinator, "celery", "beat", lambda _: entries, default_name=True)
+        check = StandbyCheck(coordinator, listing, "beat", "name")
+        for _ in range(3):
+            check.poll(mock.Mock(is_leader=False))
+    assert ("election.name_shared" in caplog.text) is is_reported

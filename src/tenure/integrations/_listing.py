@@ -6,7 +6,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import replace
-from datetime import datetime, timezone
+from datetime import datetime
 from typing import Final, Literal, NamedTuple
 
 from tenure._coordinator import Coordinator
@@ -79,10 +79,9 @@ class SchedulerListing:
         control = without_loop(self._storage.read(Control, self._prefix + name))
         return control is not None and control.paused
 
-    def due(self) -> set[str]:
-        """Return the entries whose time has come, according to this process's scheduler."""
-        now = datetime.now(timezone.utc)
-        return {each.name for each in self._entries([]) if each.next_run is not None and each.next_run <= now}
+    def own(self, listed: Iterable[str]) -> set[str]:
+        """Return the entries of this process's scheduler, which may find ``listed`` ones in a shared job store."""
+        return {each.name for each in self._entries(list(listed))}
 
     def listed(self) -> set[str]:
         """Return the entries that the leader has registered. Raises CoordinationError."""

@@ -11,12 +11,13 @@ from tenure.runtime import logs
 
 log = logs.Logger(__name__)
 
-# A leader has this long to list an entry that is due.
+# A leader has this long to list its entries.
 CHECK_S: Final = 15.0
+_BUILT_IN: Final = frozenset({"celery.backend_cleanup"})
 
 
 class StandbyCheck:
-    """Compares a standby's due entries with the leader's list. ``setting`` is the option that chooses ``name``."""
+    """Compares a standby's entries with the leader's list. ``setting`` is the option that chooses ``name``."""
 
     def __init__(self, coordinator: Coordinator, listing: SchedulerListing, name: str, setting: str) -> None:
         self._coordinator = coordinator
@@ -24,11 +25,9 @@ class StandbyCheck:
         self._name = name
         self._setting = setting
         self._next_at = coordinator.monotonic() + CHECK_S
-        # The leader's token and the due entries at the last check.
+        # The tokens of the leader at the last check, and of the last leader that had an entry in common.
         self._token = 0
-        self._due: set[str] = set()
-        # A leader stops listing an entry that has ended, although a standby still has it.
-        self._ever_listed: set[str] = set()
+        self._related_token = 0
         self._message = ""
 
     def poll(self, latch: LeaderLatch | None) -> None:
@@ -46,22 +45,25 @@ class StandbyCheck:
         latch._service.warn(self._message)
 
     def _neglected(self) -> set[str]:
-        """Return the entries that were already due at the last check, and that the same leader still does not list."""
-        due = self._listing.due() - self._ever_listed
-        leader = self._coordinator.state(self._name, timeout=TIMEOUT_S).leader if due else None
-        token = 0 if leader is None else leader.token
-        waiting = due & self._due if token and token == self._token else set()
-        self._token = token
-        self._due = due
-        if waiting:
-            self._ever_listed |= waiting & self._listing.listed()
-        return waiting - self._ever_listed
+        """Return this scheduler's entries if the leader lists only others. Two releases have some in common."""
+        leader = self._coordinator.state(self._name, timeout=TIMEOUT_S).leader
+        if leader is None or leader.token == self._related_token:
+            return set()
+        if leader.token != self._token:
+            self._token = leader.token
+            return set()
+        theirs = self._listing.listed() - _BUILT_IN
+        ours = self._listing.own(theirs) - _BUILT_IN
+        if ours & theirs:
+            self._related_token = leader.token
+            return set()
+        return ours if theirs else set()
 
     def _report(self, neglected: set[str]) -> None:
         message = ""
         if neglected:
             message = (
-                f"The leader does not run {min(neglected)!r:.60}. "
+                f"The leader runs none of this scheduler's entries, such as {min(neglected)!r:.60}. "
                 f"If it belongs to another program, give each program its own {self._setting}."
             )
         if message and not self._message:
