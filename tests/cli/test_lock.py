@@ -20,8 +20,10 @@ import pytest
 import tenure as api
 from tenure.cli.guarded import lock
 from tenure.cli.main import Signalled, actions_of, make_parser
+from tenure.core.problems import NO_WORKER_S
 from tenure.electors.leadership.campaign import Campaign, Preference
 from tenure.electors.reports.status import read_elections
+from tenure.health.elections import election_problems
 from tenure.runtime.steps import without_loop
 from tests.cli.support_cli import WITHIN_S, environ, fill, is_one_line, start, tenure
 from tests.support import eventually
@@ -108,6 +110,23 @@ def test_forever_outlasts_an_outage_and_the_longest_single_wait(monkeypatch: pyt
     )
     assert asyncio.run(lock._lock(args, Preference())) == 0
     assert lease in run.call_args.args
+
+
+@pytest.mark.shows("P7")
+@pytest.mark.parametrize(("seconds", "expected"), [("0", []), ("600", ["dead"])])
+def test_command_that_never_returns_is_a_problem_unless_it_completed(
+    locks: Locks, coordinator: api.Coordinator, tmp_path: Path, seconds: str, expected: list[str]
+) -> None:
+    name, started = f"gone-{seconds}", tmp_path / "started"
+    holder = locks.start(name, "--wait", "forever", "--", "sh", "-c", f"touch {started}; exec sleep {seconds}")
+    if expected:
+        eventually(started.exists, WITHIN_S)
+        holder.terminate()
+    holder.wait(WITHIN_S)
+    (election,) = (each for each in without_loop(read_elections(coordinator)) if each.name == name)
+    limit = election.last_active.timestamp() + NO_WORKER_S
+    assert not election_problems([election], limit - 1)
+    assert [each.kind for each in election_problems([election], limit + 1)] == expected
 
 
 def test_preemptible_command_steps_down_on_request(locks: Locks, coordinator: api.Coordinator, tmp_path: Path) -> None:

@@ -29,7 +29,7 @@ why a strategy chose the leader.
 states:
   led          somebody leads
   leaderless   there are participants, but none of them leads
-  idle         an elector is between its runs, or a supervisor has no keys
+  idle         an elector is between its runs, a supervisor has no keys, or a command has completed
   pending      a migration has not been applied yet
   applied      a migration is done
   stopped      the last participants closed in an orderly way
