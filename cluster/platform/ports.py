@@ -24,6 +24,10 @@ class InUse(UsageError):
     """Another process has the address or the data directory."""
 
 
+class DirectoryInUse(InUse):
+    """Another process has the data directory open."""
+
+
 class DataReplaced(CoordinationError):
     """The data directory was deleted or replaced while a node was using it."""
 

@@ -254,17 +254,19 @@ class _Child(logging.Handler):
             runner = Replica(self._env, config, files, drain_s, self._wakeup.wake)
             await runner.start()
             self._channel.send("started")
-            await self._serve(runner, parent)
+            await self._serve(runner, files, parent)
         except CoordinationError as error:
             await sleep(self._env, POLL_S)
             self._channel.send("failed", encode_error(error))
 
-    async def _serve(self, runner: Replica, parent: int) -> None:
+    async def _serve(self, runner: Replica, files: ReplicaFiles, parent: int) -> None:
         try:
             # A sibling that the parent forked without Python's hooks can keep the socket open.
             while "closed" not in self._received and os.getppid() == parent:
                 if runner.failure is not None:
                     raise runner.failure
+                # The parent may have replaced a deleted file, with an older state.
+                files.publish()
                 if "closing" in self._received:
                     runner.begin_drain()
                 if "drain" in self._received and runner.is_drained():

@@ -25,7 +25,7 @@ from typing import Any, Final
 from tenure.cluster.config import NodeConfig
 from tenure.cluster.platform import machine
 from tenure.cluster.platform.files import LockedFile, create_directory, refuse_interrupted_recovery
-from tenure.cluster.platform.ports import DataReplaced, InUse
+from tenure.cluster.platform.ports import DataReplaced, DirectoryInUse, InUse
 from tenure.cluster.replica.processes import Observations, Processes, ReplicaState
 from tenure.cluster.storage.storage import guarded
 from tenure.runtime import logs
@@ -43,8 +43,11 @@ NOTE_BYTES: Final = 8192
 _TEXT_MAX: Final = 600
 _ERRORS: Final = {
     kind.__name__: kind
-    for kind in (CoordinationError, UsageError, InUse, DataReplaced, Unavailable, AuthenticationError, ProtocolError)
-}
+    for kind in (
+        CoordinationError, UsageError, InUse, DirectoryInUse, DataReplaced, Unavailable, AuthenticationError,
+        ProtocolError,
+    )
+}  # fmt: skip
 
 
 class ProcessRole(enum.Enum):
@@ -116,7 +119,7 @@ class ReplicaFiles(Processes):
                 if role is ProcessRole.CLIENT:
                     # Fail now if the file is not readable, for example because this process has changed its user.
                     with contextlib.suppress(FileNotFoundError):
-                        self._read_unlocked()
+                        self._read()
                 else:
                     self._enter()
                 self._compare_settings()
@@ -151,26 +154,23 @@ class ReplicaFiles(Processes):
                 "use the same settings in all processes of a replica, and a separate data directory for each replica",
             )
 
-    # The shared state.
+    # The shared state. It is accessed by path, because the file that this process has locked may have been deleted.
 
-    def _read_unlocked(self) -> bytes:
+    def _read(self) -> bytes:
         with open(self._path(REPLICA), "rb") as file:
             return file.read(NOTE_BYTES)
 
     def is_rollout_ready(self) -> bool:
         """Read ``rollout_ready`` on any thread. It must be current, because each probe may reach another process."""
         with contextlib.suppress(OSError, ValueError, KeyError):
-            if not self._saw_rollout_ready and (
-                self.state.rollout_ready or json.loads(self._read_unlocked())["rollout_ready"]
-            ):
+            if not self._saw_rollout_ready and (self.state.rollout_ready or json.loads(self._read())["rollout_ready"]):
                 self._saw_rollout_ready = True
         return self._saw_rollout_ready
 
     def refresh(self) -> dict[str, str] | None:
         """Read the state that another process may have published, and return that process's settings if it changed."""
         try:
-            lock = self._locks.get(REPLICA)
-            note = self._read_unlocked() if lock is None else os.pread(lock.fileno(), NOTE_BYTES, 0)
+            note = self._read()
             if note == self._note:
                 return None
             fields = json.loads(note)
@@ -197,9 +197,10 @@ class ReplicaFiles(Processes):
             "observations": state.observations,
         }  # fmt: skip
         note = json.dumps(fields, ensure_ascii=False).encode(errors="replace").ljust(NOTE_BYTES)
-        if note != self._note and REPLICA in self._locks:
-            with contextlib.suppress(OSError):
-                os.pwrite(self._locks[REPLICA].fileno(), note, 0)
+        if REPLICA in self._locks:
+            with contextlib.suppress(OSError), open(self._path(REPLICA), "r+b", buffering=0) as file:
+                if file.read(NOTE_BYTES) != note:
+                    os.pwrite(file.fileno(), note, 0)
                 self._note = note
 
     # The locks.

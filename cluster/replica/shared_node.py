@@ -21,7 +21,7 @@ from tenure.cluster.net.discovery import Discovery
 from tenure.cluster.net.tls import Credentials
 from tenure.cluster.platform.ancestors import joined_ancestor, marking_children
 from tenure.cluster.platform.env import RealEnv
-from tenure.cluster.platform.ports import Connection, DataReplaced, Env, Hello, InUse, Welcome
+from tenure.cluster.platform.ports import Connection, DataReplaced, DirectoryInUse, Env, Hello, InUse, Welcome
 from tenure.cluster.platform.wakeup import Wakeup
 from tenure.cluster.replica.delay import DelayMeter
 from tenure.cluster.replica.drain import check_drain_timeout
@@ -111,7 +111,7 @@ class SharedNode:
         until = self._env.clock() + ready_timeout_s
         pause_s = READY_POLL_S
         while ready_timeout_s and not self.files.state.ready:
-            if self._failure is not None:
+            if self._failure is not None and not isinstance(self._failure, DirectoryInUse):
                 raise self._failure
             if self._env.clock() >= until:
                 problem = self.files.state.problem or Unavailable("its node has not started", "see the log")
@@ -134,6 +134,9 @@ class SharedNode:
             try:
                 pause_s = await self._try_to_run_node()
             except Exception as error:
+                if isinstance(error, DirectoryInUse):
+                    # A busy sibling may run the node, and not have noticed yet that its lock files were deleted.
+                    self._settle()
                 if not self._settled.done():
                     self._settled.set_exception(error)
                     return

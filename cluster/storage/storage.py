@@ -9,7 +9,7 @@ from contextlib import closing, contextmanager
 from dataclasses import replace
 from typing import Any, Final, Literal, NamedTuple
 
-from tenure.cluster.platform.ports import DataReplaced, Disk, Env, InUse
+from tenure.cluster.platform.ports import DataReplaced, DirectoryInUse, Disk, Env
 from tenure.cluster.protocol.status import LogEnd
 from tenure.cluster.storage import meta as meta_file
 from tenure.cluster.storage import segments as segment_files
@@ -152,7 +152,7 @@ def open_disk(env: Env, directory: str) -> Disk:
         return env.disk(directory)
     except BlockingIOError as error:
         text = f"data directory {directory!r} is in use by another node"
-        raise InUse(text, "stop the other node, or use a separate directory for this one") from error
+        raise DirectoryInUse(text, "stop the other node, or use a separate directory for this one") from error
     except OSError as error:
         raise _explain(error, directory) from error
 

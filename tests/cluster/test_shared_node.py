@@ -15,6 +15,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Coroutine, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -23,6 +24,7 @@ import pytest
 
 import tenure
 import tenure.types
+from tenure._connect_raft import replica_config
 from tenure.cluster.config import NodeConfig
 from tenure.cluster.platform import ancestors
 from tenure.cluster.platform.env import RealEnv
@@ -278,6 +280,41 @@ def test_journal_stays_with_a_busy_process_whose_lock_files_are_deleted(
         first.kill()
         first.wait()
         assert sibling.acquire("confirmed", timeout=BACK_WITHIN_S) is None
+
+
+@pytest.mark.shows("P17")
+def test_new_worker_waits_for_a_busy_process_whose_lock_files_are_deleted(
+    site: Site, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(shared_node, "START_TIMEOUT_S", 0.0)
+    first = site.start()
+    first.send_signal(signal.SIGSTOP)
+    os.waitpid(first.pid, os.WUNTRACED)
+    for path in site.data.glob("lock*"):
+        path.unlink()
+
+    def work() -> bool:
+        with site.joined() as worker:
+            return worker.acquire("job", timeout=BACK_WITHIN_S) is not None
+
+    with ThreadPoolExecutor() as pool:
+        worked = pool.submit(work)
+        eventually(lambda: worked.done() or "shared_node.takeover_failed" in caplog.text, BACK_WITHIN_S)
+        first.send_signal(signal.SIGCONT)
+        assert worked.result()
+
+
+def test_node_process_publishes_its_state_after_the_lock_files_are_deleted(tmp_path: Path) -> None:
+    config = replica_config({"listen": "127.0.0.1:1", "single": True, "data_dir": str(tmp_path)}, {})
+    with (
+        contextlib.closing(replica_files.ReplicaFiles(config, 0.0, replica_files.ProcessRole.WORKER)) as parent,
+        contextlib.closing(replica_files.ReplicaFiles(config, 0.0, replica_files.ProcessRole.NODE_PROCESS)) as child,
+    ):
+        (tmp_path / replica_files.REPLICA).unlink()
+        parent.restore()
+        child.publish(ready=True)
+        parent.refresh()
+        assert parent.state.ready
 
 
 def replace_directory(data: Path, copy: Path) -> None:
