@@ -15,8 +15,9 @@ from tenure.cluster.platform import wall_clock
 from tenure.cluster.protocol.codec import pack
 from tenure.cluster.protocol.codes import Op
 from tenure.core.backend import Loss, with_loss
+from tenure.core.limits import RESTORES_RECORD
 
-KEY: Final = b"tenure/restores"
+KEY: Final = RESTORES_RECORD.encode()
 _VALUE_BYTES: Final = 1280
 FORMATION_MAX_S: Final = 5
 """The maximum cluster time, in seconds, that may pass before the first leader starts to form the group.

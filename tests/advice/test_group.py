@@ -77,6 +77,20 @@ def test_lost_majority(group: Group, operator: Operator) -> None:
     operator.sees("no problems")
 
 
+def test_recovery_without_records(group: Group, operator: Operator) -> None:
+    survivor, *lost = group.addresses[:3]
+    group.managed(survivor, *lost)
+    group.write()
+    group.fleet.running[survivor].records.delete("key")
+    eventually(lambda: not any(each.lag for each in group.fleet.running[survivor].members.list()), WITHIN_S)
+    group.fleet.kill(*lost)
+    operator.follow("backend._recovery: recover --connect", operator.sees("tenure recover"), "--yes")
+    advice = operator.sees("tenure incident")
+    assert "is held" not in advice
+    operator.follow("recovery._advice: incident --restored-to", advice, "--yes")
+    assert "no incident" in operator.run("incident")
+
+
 @pytest.mark.campaign
 def test_interrupted_recovery(group: Group, operator: Operator, monkeypatch: pytest.MonkeyPatch) -> None:
     async def interrupt(*_: object) -> None:

@@ -81,7 +81,7 @@ def test_writes_were_lost(shop: tenure.Coordinator, operator: Operator, caplog: 
             shop.jobs.answer_incident("nothing_lost", id=1)
         for shown in (
             operator.follow("recovery._changed: incident", str(outdated.value), "", 1),
-            operator.follow("recovery.incident_problems: incident", operator.sees("incident"), "", 1),
+            operator.follow("recovery._advice: incident", operator.sees("incident"), "", 1),
             operator.follow("logs.log_incident: incident", operator.sees("job.incident", lambda: caplog.text), "", 1),
         ):
             assert "--restored-to" in shown

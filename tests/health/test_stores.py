@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import json
+import time
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 import tenure
 from tenure.core.limits import ELECTION_RECORDS
+from tenure.stores.rules.grace import Grace
+from tenure.stores.rules.requests import Rule
 from tests.cli.test_any_address import run
 from tests.health.support import WITHIN_S, await_problems
 from tests.stores.support_servers import Redis
@@ -34,14 +38,57 @@ def test_an_outage_is_followed_by_an_incident(tmp_path: Path) -> None:
             await_problems(coordinator)
 
 
+@pytest.fixture
+def await_look(monkeypatch: pytest.MonkeyPatch) -> Callable[[tenure.Coordinator], None]:
+    """Return a function that keeps a coordinator busy until it has looked for records again."""
+    began: list[float] = []
+    look = Grace.look_for_records
+
+    def noted(grace: Grace) -> Rule[None]:
+        now = time.monotonic()
+        yield from look(grace)
+        began.append(now)
+
+    def wait(coordinator: tenure.Coordinator) -> None:
+        now = time.monotonic()
+        eventually(lambda: coordinator.state("consumer") and any(each > now for each in began), WITHIN_S)
+
+    monkeypatch.setattr("tenure.stores.monitor.REFRESH_S", 0.1)
+    monkeypatch.setattr(Grace, "look_for_records", noted)
+    return wait
+
+
+@pytest.mark.shows("P16")
+@pytest.mark.parametrize("is_idle", [False, True])
+def test_lost_record_of_a_process_that_has_exited_is_reported(
+    is_idle: bool, await_look: Callable[[tenure.Coordinator], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with Redis().running() as server, tenure.connect(url := f"{server.url}?grace=1", timeout=30) as survivor:
+        assert survivor.acquire("consumer", wait_time=WITHIN_S)
+        await_look(survivor)
+        with tenure.connect(url, timeout=30) as script:
+            script.records.put("cursor", b"42")
+        if is_idle:
+            monkeypatch.setattr("tenure.stores.rules.grace.LOOK_COUNTS_S", 0.0)
+        else:
+            await_look(survivor)
+        server.stop()
+        server.start()
+        assert decided_losses(survivor)
+        await_problems(survivor, ("redis", "incident"))
+
+
 @pytest.mark.shows("P16")
 @pytest.mark.parametrize("persistent", ["yes", "no"])
-def test_a_restart_needs_no_answer_without_records(persistent: str) -> None:
+def test_a_restart_needs_no_answer_without_records(
+    persistent: str, await_look: Callable[[tenure.Coordinator], None]
+) -> None:
     with Redis(f"appendonly {persistent}", "appendfsync always").running() as server:
         url = f"{server.url}?grace=1"
         with tenure.connect(url, timeout=30) as coordinator, tenure.LeaderLatch(coordinator, "consumer") as latch:
             eventually(lambda: latch.is_leader and list(coordinator.records.list(ELECTION_RECORDS)), WITHIN_S)
             declare_restore(coordinator.jobs)
+            await_look(coordinator)
             server.stop()
             server.start()
             assert decided_losses(coordinator)

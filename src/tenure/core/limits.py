@@ -44,6 +44,8 @@ FULL_THRESHOLD: Final = 0.7
 ELECTION_RECORDS: Final = "tenure.election/"
 # The record with the answers to incidents.
 INCIDENT_RECORD: Final = "job/control/.incidents"
+# The record that lists the restores and recoveries of a Raft group.
+RESTORES_RECORD: Final = "tenure/restores"
 # The prefix of the leases that the candidates of strategic elections hold.
 CANDIDATE_LEASES: Final = "tenure.candidate/"
 # The longest time for which a leader that steps down can be asked to stay out of the election.
@@ -52,7 +54,7 @@ ASIDE_MAX_S: Final = 24 * 3600
 
 def is_application_data(key: str) -> bool:
     """Return whether somebody would miss this record. Even an application that has only leaders has some others."""
-    return not key.startswith(ELECTION_RECORDS) and key != INCIDENT_RECORD
+    return not key.startswith(ELECTION_RECORDS) and key not in (INCIDENT_RECORD, RESTORES_RECORD)
 
 
 def is_listed(name: str, prefix: bytes = b"") -> bool:

@@ -34,7 +34,12 @@ class Monitor:
             loop.post(self._spawn_refresh)
 
     def _spawn_refresh(self) -> None:
-        self._holding.spawn("refresh the promises", lambda _: self.refresh()).background = True
+        self._holding.spawn("refresh the promises", lambda _: self._refresh_in_background()).background = True
+
+    def _refresh_in_background(self) -> Rule[None]:
+        yield from self.refresh()
+        if self._refresh_at != float("inf"):
+            yield from self._holding.rules.grace.look_for_records()
 
     def refresh(self) -> Rule[None]:
         if (promises := (yield Refresh())) is None:

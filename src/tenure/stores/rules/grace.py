@@ -10,9 +10,10 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from typing import Literal
+from typing import Final, Literal
 
 from tenure.core.backend import Loss
+from tenure.core.limits import is_application_data
 from tenure.runtime.errors import UsageError
 from tenure.runtime.text import program
 from tenure.stores.rules import losses
@@ -20,7 +21,7 @@ from tenure.stores.rules.bodies import Cause, RootBody, decode
 from tenure.stores.rules.documents import ROOT, Changed, Documents, Draft, refused
 from tenure.stores.rules.evidence import Evidence
 from tenure.stores.rules.requests import DescribeEpoch, Rule, Turn
-from tenure.stores.store import FIRST_EPOCH, Durability, EpochInfo
+from tenure.stores.store import FIRST_EPOCH, RECORDS, Durability, EpochInfo
 
 _Needs = Literal["description"] | Evidence | None
 """The data that must be fetched before an edit of the root document can finish.
@@ -28,6 +29,8 @@ _Needs = Literal["description"] | Evidence | None
 ``"description"`` means the details of the last crash or failover. An ``Evidence`` means the current state of the keys
 that this process wrote just before that event.
 """
+# A process vouches that there were no records only if it has looked this shortly before the outage.
+LOOK_COUNTS_S: Final = 30.0
 
 
 def _cause(before: RootBody, info: EpochInfo) -> Cause:
@@ -56,6 +59,8 @@ class Grace:
         self.grace_s = grace_s
         self.root = RootBody()
         self.cleared: str | None = None
+        # When this process last found no record of the application.
+        self._without_records_at = float("-inf")
         self._durability = durability
         self._recorded_durability: Durability | None = None
         # The known data losses, and the value of ``Documents.epoch_changes`` at which that list was complete.
@@ -139,6 +144,19 @@ class Grace:
             yield from self._documents.read(ROOT)
             yield from self._record_epoch(skip=False)
 
+    def look_for_records(self) -> Rule[None]:
+        """Find out whether the application has records, because their writer may be gone when they are lost."""
+        documents = self._documents
+        epoch = self.cleared
+        if not epoch or epoch != documents.epoch or documents.records.has_seen_data:
+            return
+        found, more = yield from documents.scan(RECORDS, None)
+        # Reading several pages each time would cost too much, so assume that they have records.
+        if more is not None or any(is_application_data(key.removeprefix(RECORDS)) for key in found):
+            documents.records.has_seen_data = True
+        elif epoch == documents.epoch:
+            self._without_records_at = documents.clock()
+
     def _must_record(self, durability: Durability) -> bool:
         """Return whether to write ``durability`` to the root document.
 
@@ -182,7 +200,9 @@ class Grace:
             root.durability = durability
         losses.report_emptied(root, self.root.created)
         if documents.records.has_seen_data:
-            losses.report_records(root, self._known[1])
+            losses.report_records(root, self._known[1], existed=True)
+        elif any(each.outage_at - self._without_records_at <= LOOK_COUNTS_S for each in documents.write_log.evidence):
+            losses.report_records(root, self._known[1], existed=False)
         for evidence in documents.write_log.evidence:
             if not losses.apply_evidence(root, evidence):
                 return evidence

@@ -35,7 +35,7 @@ def open_incident(root: RootBody, info: EpochInfo, now: float, durability: Durab
     until = max(now if info.began is None else info.began, info.last_write or 0.0)
     # If the store does not report its newest write, the root document is the newest write known to have survived.
     since = min(until, info.last_write or root.at)
-    loss = Loss(since, until, _first_version(until), root.cause == "copy", only_leases=True)
+    loss = Loss(since, until, _first_version(until), root.cause == "copy")
     incident = PossibleLoss(
         info.epoch, root.epoch, loss, _initial_trust(root, info, until, durability), info.examined_to
     )
@@ -94,14 +94,18 @@ def report_emptied(root: RootBody, created: float) -> None:
     if 0.0 < created < root.created:
         # Another process has already taken the store for a new one, and the grace period is over.
         until = max(root.created, root.began)
-        root.losses = with_loss(root.losses, Loss(created, until, _first_version(until), only_leases=True))
+        root.losses = with_loss(root.losses, Loss(created, until, _first_version(until)))
         root.created = created
 
 
-def report_records(root: RootBody, earlier: tuple[Loss, ...]) -> None:
-    """Note in all but the ``earlier`` losses that there were records, because none of them may be left."""
-    root.losses = tuple(each if each in earlier else each._replace(only_leases=False) for each in root.losses)
-    root.incidents = tuple(each._replace(loss=each.loss._replace(only_leases=False)) for each in root.incidents)
+def report_records(root: RootBody, earlier: tuple[Loss, ...], *, existed: bool) -> None:
+    """Note in all but the ``earlier`` losses whether there were records. A process that has seen one prevails."""
+
+    def noted(loss: Loss) -> Loss:
+        return loss._replace(only_leases=not existed and loss.only_leases is not False)
+
+    root.losses = tuple(each if each in earlier else noted(each) for each in root.losses)
+    root.incidents = tuple(each._replace(loss=noted(each.loss)) for each in root.incidents)
 
 
 def apply_evidence(root: RootBody, evidence: Evidence) -> bool:
