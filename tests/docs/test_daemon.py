@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 import signal
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+import tenure
+from tenure.electors.reports.records import PROCESSES
+from tenure.electors.reports.status import request_step_down
+from tenure.runtime.steps import without_loop
 from tests.docs.markdown import examples, rows, typed
 from tests.docs.support_terminals import Reader, Terminal, as_replica, create_credentials, the_one_of
 from tests.support import eventually
@@ -45,7 +51,7 @@ def start_replicas(reader: Reader, command: str) -> list[Terminal]:
     return replicas
 
 
-@pytest.mark.parametrize("form", EXAMPLES)
+@pytest.mark.parametrize("form", SHOPS)
 def test_program_runs_on_a_laptop(reader: Reader, form: str) -> None:
     reader.save("shop.py", SHOPS[form])
     reader.save("consumer.py", EXAMPLES[form])
@@ -64,6 +70,49 @@ def test_replicas_become_ready_and_hand_over(reader: Reader, form: str) -> None:
     leader.process.send_signal(signal.SIGTERM)
     the_one_of([each for each in replicas if each is not leader], "a batch")
     assert leader.process.wait(60) == 0
+
+
+def test_daemon_with_its_own_loop_ends_its_tasks_before_the_successor_starts() -> None:
+    events: list[str] = []
+
+    class Daemon:
+        def __init__(self) -> None:
+            self._stopping = asyncio.Event()
+            self.shutdown = self._stopping.set
+
+        async def run(self) -> None:
+            await asyncio.wait([asyncio.create_task(self._task())])
+
+        async def _task(self) -> None:
+            events.append("began")
+            await self._stopping.wait()
+            await asyncio.sleep(0.2)
+            events.append("ended")
+
+    def printed(coordinator: tenure.Coordinator) -> Any:
+        names = {"asyncio": asyncio, "tenure": tenure, "coordinator": coordinator.aio, "Daemon": Daemon}
+        exec(EXAMPLES["own-loop"], names)
+        return names["consume"]
+
+    def step_down() -> None:
+        eventually(lambda: events and len(list(one.records.list(PROCESSES.decode()))) == 2, 60.0)
+        without_loop(request_step_down(one, "consumer"))
+        eventually(lambda: events.count("began") == 2, 60.0)
+
+    async def main() -> None:
+        leaders = [printed(one), printed(two)]
+        for each in leaders:
+            await each.start()
+        try:
+            await asyncio.to_thread(step_down)
+            assert events == ["began", "ended", "began"]
+        finally:
+            for each in leaders:
+                await each.close()
+
+    url = "memory://own-loop"
+    with tenure.connect(url, node_id="one") as one, tenure.connect(url, node_id="two") as two:
+        asyncio.run(main())
 
 
 @pytest.mark.shows("P15")
