@@ -13,6 +13,7 @@ groups:
         expr: >-
           problem:tenure_problems:max{kind=~"unreachable|no_quorum|second_group|storage_nearly_full|incident"}
           or problem:tenure_problems:max{kind=~"leaderless|unserved|hung|dead|failing|no_worker|overdue|unreadable"}
+          or problem:tenure_problems:max{kind="certificate_unusable"}
 
       # 1 while a job has failed, and 0 for half an hour after it has recovered.
       - record: problem:tenure_problems:failed

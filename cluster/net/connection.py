@@ -14,8 +14,9 @@ from tenure.cluster.net.handshake_stream import HandshakeStream
 from tenure.cluster.net.memory_budget import SMALL_BYTES, MemoryBudget
 from tenure.cluster.net.node_identity import is_named_by_dns
 from tenure.cluster.net.stream import Stream
-from tenure.cluster.net.tls import Credentials
+from tenure.cluster.net.tls import REJECTED_BY_OTHER_SIDE, Credentials
 from tenure.cluster.platform.ports import Connection, Env, Hello, Welcome
+from tenure.cluster.platform.resolver import is_numeric
 from tenure.cluster.protocol.limits import OUTPUT_BUFFER_MAX_BYTES
 from tenure.runtime import logs
 from tenure.runtime.address import Address
@@ -303,8 +304,8 @@ async def open_client(
 ) -> tuple[Connection, Welcome]:
     """Connect to a node and complete the handshake within ``timeout_s`` seconds. Unix sockets ignore ``tls``.
 
-    The node's certificate must be valid for ``server_name``, which defaults to the host in ``address``, or for
-    another name of that address.
+    The node's certificate must be valid for ``server_name``, which defaults to the host in ``address``. If that
+    is an IP address, a name that resolves to it counts too.
 
     Raises:
         OSError: the address cannot be resolved or reached, the connection broke, or the node is at its connection
@@ -347,6 +348,7 @@ async def open_client(
         finally:
             timer.cancel()
         if connection is None:
+            _explain_rejection(pending, tls)
             raise asyncio.TimeoutError if pending.reason is None else _failure(address, hello, pending)
         if tls is not None and session is not None and not await _is_the_node(env, tls, pending, host, deadline):
             pending.refused = Refused("tls", f"{hello.node_id}: {session.mismatch(host)}")
@@ -371,9 +373,16 @@ async def _is_the_node(env: Env, tls: Credentials, pending: HandshakeStream, hos
     assert pending.other is not None
     if session.names(host) or tls.is_own_authority(session.certificate()):
         return True
-    if pending.remote is None:
+    if pending.remote is None or not is_numeric(host):
         return False
     return await is_named_by_dns(env, session, pending.other.node_id, pending.remote.host, deadline)
+
+
+def _explain_rejection(pending: HandshakeStream, tls: Credentials | None) -> None:
+    """Add what is wrong with this side's certificate, which the other side's TLS alert does not say."""
+    refused = pending.refused
+    if tls and refused and REJECTED_BY_OTHER_SIDE in refused.text and (problem := tls.problem()):
+        pending.refused = Refused(refused.code, f"{refused.text}; {problem}")
 
 
 def _failure(address: Address, hello: Hello, pending: HandshakeStream) -> CoordinationError | OSError:

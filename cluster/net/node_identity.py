@@ -1,7 +1,8 @@
 """Decides whether a trusted certificate belongs to the node that a client has reached.
 
 Discovery and advice give IP addresses, but certificates have names. So a name in the certificate also counts if it
-resolves to the address that was reached, because the client would have accepted the node by dialing that name.
+resolves to the address that was reached, because the client would have accepted the node by dialing that name. This
+does not apply to a client that has dialed a name, which must not have to trust DNS.
 """
 
 from __future__ import annotations

@@ -59,6 +59,9 @@ class TlsFailure(Exception):
         self.plain = plain
 
 
+REJECTED_BY_OTHER_SIDE: Final = "the other side rejected this side's certificate or TLS settings"
+
+
 @dataclass(frozen=True, slots=True)
 class Tls:
     """The paths of the PEM files for TLS. They are read again when they change.
@@ -501,7 +504,7 @@ def _describe_reason(error: ssl.SSLError) -> str:
     reason = _readable_reason(error.reason or "the other side closed during the TLS handshake")
     if "alert" in reason:
         alert = reason.partition("alert ")[2] or reason
-        return f"the other side rejected this side's certificate or TLS settings: {alert}"
+        return f"{REJECTED_BY_OTHER_SIDE}: {alert}"
     if reason == "peer did not return a certificate":
         return "the other side has no certificate"
     return reason

@@ -17,7 +17,7 @@ from tenure.runtime.text import program
 
 BackendKind = Literal[
     "second_group", "unreachable", "no_quorum", "storage_nearly_full", "voter_missing", "too_few_voters", "incident",
-    "recovering", "static_group", "zone_has_majority", "node_stalling", "certificate_expiring",
+    "recovering", "certificate_unusable", "static_group", "zone_has_majority", "node_stalling", "certificate_expiring",
 ]  # fmt: skip
 BACKEND_KINDS: Final[tuple[BackendKind, ...]] = get_args(BackendKind)
 """All kinds of backend problem, most urgent first."""
@@ -272,11 +272,11 @@ def _certificates(group: GroupFacts) -> Iterator[_Found]:
     # Open connections outlast a certificate, so the leader may still hear from a node that nobody can connect to.
     for address, reason in group.tls_failures.items():
         message = f"New connections to node {address} fail: {reason}. Renew or correct that certificate."
-        yield _Found("certificate_expiring", message, address=address)
+        yield _Found("certificate_unusable", message, address=address)
     for node in group.nodes:
         if node.certificate_problem:
             message = f"On node {node.address}, {node.certificate_problem}. Replace the files."
-            yield _Found("certificate_expiring", message, address=node.address)
+            yield _Found("certificate_unusable", message, address=node.address)
         elif node.expiring_certificate is not None:
             file, expires_at = node.expiring_certificate
             message = (

@@ -5,6 +5,7 @@ const PROBLEMS_AT_FIRST = 5;
 const PROBLEM_LABELS = {
   storage_nearly_full: "Nearly full",
   certificate_expiring: "Certificate",
+  certificate_unusable: "Certificate",
   dead: "No process",
   leaderless: "No leader",
 };

@@ -103,8 +103,10 @@ def test_rollout_stops_at_the_first_replica_with_an_unusable_certificate(
 
     eventually(has_warned, WITHIN_S)
     with machines.connect() as operator:
-        assert "does not allow clientAuth" in await_problems(operator, (address, "certificate_expiring"))[0].message
+        assert "does not allow clientAuth" in await_problems(operator, (address, "certificate_unusable"))[0].message
         assert not restarted.rollout_ready()
+        with pytest.raises(tenure.CoordinationError, match="does not allow clientAuth"):
+            tenure.connect(f"vm3.example:{machines.port}", tls=files, timeout=4)
         machines.renew(host)
         eventually(restarted.rollout_ready, WITHIN_S)
         await_problems(operator)

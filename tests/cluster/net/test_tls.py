@@ -379,6 +379,8 @@ def test_name_in_the_certificate_counts_only_where_it_resolves_to(
         names["shop"].append(HOST)
         (node,) = await mesh(env, 1, tls=shared)
         await is_served(env, node, Credentials(ours.issue("operator")))
+        with pytest.raises(AuthenticationError, match="not valid for 'dialed'"):
+            await open_client(env, Address.parse(node.address), client(), [SECRET], 30.0, shared, server_name="dialed")
         await node.stop()
 
     run(work)
