@@ -234,7 +234,7 @@ def test_wiped_member_that_still_follows_the_old_leader_is_added_back(tmp_path: 
 
 
 def test_options_for_a_stopped_node_need_listen(tmp_path: Path) -> None:
-    both = {"TENURE_CONNECT": "127.0.0.1:1", "TENURE_LISTEN": "127.0.0.1:2"}
+    both = {"TENURE_CONNECT": "127.0.0.1:2", "TENURE_LISTEN": "127.0.0.1:2"}
     assert "--single is for a stopped node" in run(tmp_path, "recover --single", 2, **both)
     assert "does not exist" in run(tmp_path, "recover --listen 127.0.0.1:2 --single", 2, **both)
     assert "cannot be used together" in run(tmp_path, "recover --listen 127.0.0.1:2 --connect 127.0.0.1:1", 2)

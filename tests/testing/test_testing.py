@@ -357,7 +357,8 @@ def test_node_group_ignores_tenure_environment_variables(tmp_path: Path, monkeyp
     monkeypatch.setenv("TENURE_LISTEN", "127.0.0.1:1")
     monkeypatch.setenv("TENURE_SECRET_FILE", "/no/such/file")
     with NodeGroup(tmp_path, size=1) as group:
-        # Unlike the group, a client does read this variable.
+        # Unlike the group, a client does read these variables.
+        monkeypatch.delenv("TENURE_LISTEN")
         monkeypatch.delenv("TENURE_SECRET_FILE")
         with tenure.connect(group.endpoints) as coordinator:
             assert coordinator.status().has_quorum
