@@ -75,8 +75,8 @@ def test_list_that_does_not_fit_a_raft_group_at_once_is_finished(tenure_local: t
     share = without_loop(storage.capacity_used())
     with bill, billing:
         eventually(lambda: len(billed) >= invoices and not count_open(), 3600, "all runs have finished")
+        sweep_now(bill)
     assert len(set(billed)) == len(billed)
-    sweep_now(bill)
     print_line(f"{invoices * share / without_loop(storage.capacity_used()):.0f} finished runs would take as much")
     print_line(f"the parent was refused {len(tenure_local.jobs.run('billing', night).failures)} times")
 
