@@ -22,7 +22,7 @@ from tests.support.services import CARD, CONFIGURE_STRIPE, MailServer, StripeSer
 
 __all__ = ["project"]
 
-CUSTOMERS = [f"cus_{number:04}" for number in range(100)]
+CUSTOMERS = [f"cus_{number:04}" for number in range(150)]
 RECIPE = examples("docs/jobs/billing.md")
 PREPARE = """
 import os, django; django.setup()
@@ -168,7 +168,8 @@ def test_three_workers_charge_once_through_kills_and_a_promotion_that_loses_writ
     project: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # From each of these invoices on, charges take effect but get no answer until the worker has been killed.
-    killed_at = {position: threading.Event() for position in (10, 50, 80)}
+    # They are further apart than the 48 runs that three workers execute at once.
+    killed_at = {position: threading.Event() for position in (10, 70, 130)}
     workers: dict[int, subprocess.Popen[bytes]] = {}
 
     def start_worker() -> None:
@@ -222,14 +223,14 @@ def test_three_workers_charge_once_through_kills_and_a_promotion_that_loses_writ
             pid = worker_that_charges(10)
             disconnect(primary, standby)
             kill(pid, 10)
-            pid = worker_that_charges(50)
+            pid = worker_that_charges(70)
             assert count_paid(primary) > count_paid(standby)
             primary.stop()
-            kill(pid, 50)
+            kill(pid, 70)
             # From here on, only the list of payments protects the invoices whose column was lost.
             stripe.forget_keys()
             promote(standby)
-            kill(worker_that_charges(80), 80)
+            kill(worker_that_charges(130), 130)
             payable = len(CUSTOMERS) - len(stripe.declined)
             eventually(lambda: count_paid(standby) == payable, 200, "billing continues without an answer")
 
