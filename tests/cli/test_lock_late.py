@@ -52,7 +52,7 @@ def test_command_is_not_started_under_expired_lease(tmp_path: Path, known: bool)
 
     async def run() -> int:
         return await lock.run_under_lease(
-            lock.Bid(Mock(), argparse.Namespace(name="job"), Preference()),
+            lock.Bid(Mock(), argparse.Namespace(name="job", wait=0.0), Preference()),
             cast("AsyncLease", lease),
             args,
             asyncio.Queue(),
