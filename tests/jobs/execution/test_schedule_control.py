@@ -17,7 +17,7 @@ from tenure.jobs.worker import inline
 from tenure.jobs.worker.dispatcher import POLL_S
 from tenure.runtime.steps import without_loop
 from tenure.testing import FakeCoordinator, JobDriver
-from tests.jobs.support_jobs import before_write
+from tests.jobs.support_jobs import Killed, before_write, kill
 from tests.jobs.support_schedules import FORMS, KINDS, NEVER, PATIENCE_S, PERIOD, Timeline, outcomes, periodic, serving
 from tests.support import eventually
 
@@ -257,3 +257,16 @@ def test_requested_run_that_a_later_pause_stops_is_no_longer_offered_to_workers(
         tenure_fake.jobs.resume("job")
         driver.advance(0)
         assert attempts == [1, 2]
+
+
+def test_interrupted_run_of_a_schedule_cannot_be_retried(tenure_fake: FakeCoordinator) -> None:
+    def pause_and_die(due: object) -> None:
+        tenure_fake.jobs.pause("job")
+        kill()
+
+    with pytest.raises(Killed), JobDriver(tenure.scheduled(tenure_fake, "job", every=60)(pause_and_die)) as driver:
+        driver.advance(60)
+    tenure_fake.clock.advance(1)
+    (run,) = tenure_fake.jobs.runs("job")
+    with pytest.raises(tenure.UsageError, match="never runs twice"):
+        tenure_fake.jobs.retry("job", run.id)
