@@ -264,9 +264,11 @@ def test_interrupted_run_of_a_schedule_cannot_be_retried(tenure_fake: FakeCoordi
         tenure_fake.jobs.pause("job")
         kill()
 
-    with pytest.raises(Killed), JobDriver(tenure.scheduled(tenure_fake, "job", every=60)(pause_and_die)) as driver:
-        driver.advance(60)
-    tenure_fake.clock.advance(1)
+    with JobDriver(tenure.scheduled(tenure_fake, "job", every=60)(pause_and_die)) as driver:
+        with pytest.raises(Killed):
+            driver.advance(60)
+        # The next worker requeues the run, and the pause keeps it from recording the failure.
+        driver.advance(1)
     (run,) = tenure_fake.jobs.runs("job")
-    with pytest.raises(tenure.UsageError, match="never runs twice"):
+    with pytest.raises(tenure.UsageError, match="never retried"):
         tenure_fake.jobs.retry("job", run.id)
