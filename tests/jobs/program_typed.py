@@ -38,7 +38,7 @@ def blocking(coordinator: tenure.Coordinator, now: datetime) -> RunState:
     mail.run(17, 2)  # type: ignore[call-overload]
     mail.run(17, "ada", delay=60)  # type: ignore[call-overload]
     functools.partial(mail.submit, 17, "ada")()
-    tenure.job(coordinator, "typo", timeuot=30)  # type: ignore[call-arg]
+    tenure.job(coordinator, "typo", timeuot=30)  # type: ignore[call-arg]  # a misspelled option
     with mail as started:
         started.submit(17, 2)  # type: ignore[call-overload]
     return mail.run(17, "ada")

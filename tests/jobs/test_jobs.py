@@ -190,7 +190,7 @@ async def _coroutine(*_: object) -> None:
         lambda c: tenure.job(c, "job", concurrency=0),
         lambda c: tenure.job(c, "job", retention=0),
         lambda c: tenure.job(c, "job", timeout=0),
-        lambda c: tenure.job(c, "job", on_error="alert"),  # type: ignore[arg-type]
+        lambda c: tenure.job(c, "job", on_error="alert"),  # type: ignore[arg-type]  # deliberately not a function
         lambda c: c.jobs.retry("job", "unknown"),
         lambda c: c.jobs.runs(state="stuck"),
     ],

@@ -14,8 +14,9 @@ import pytest
 import tenure
 from tenure.jobs import Job, Run, submission, sweep
 from tenure.jobs.attempt import invocation
+from tenure.jobs.attempt.claim import Claim
 from tenure.testing import FakeCoordinator, JobDriver
-from tests.jobs.support_jobs import DAY, crash, kill, states, stored, stored_keys, sweep_now
+from tests.jobs.support_jobs import DAY, before_write, crash, kill, states, stored, stored_keys, sweep_now
 from tests.jobs.support_lost_writes import Backup
 from tests.support import eventually
 
@@ -106,6 +107,37 @@ def test_child_is_not_in_doubt_if_its_parent_never_got_that_far(
     tenure_fake.jobs.resolve("job", "a", done=False, incident=True)
     work(parent, mail)
     assert sent == ["a"]
+
+
+def test_child_stays_in_doubt_if_the_step_that_submitted_it_is_repeated(
+    tenure_fake: FakeCoordinator, mail: Job, sent: list[str]
+) -> None:
+    parent = tenure.job(tenure_fake, "job")(lambda run: run.step("submit", lambda key: mail.submit("a")))
+    parent.submit("a")
+    backup = Backup(tenure_fake)
+    work(parent, mail)
+    backup.restore()
+    work(parent, mail)
+    tenure_fake.jobs.resolve("job", "a", done=False, incident=True)
+    work(parent, mail)
+    assert (sent, states(tenure_fake, "mail")) == (["a"], {"a": "in_doubt"})
+
+
+def test_outage_that_outlasts_the_lease_does_not_repeat_a_finished_parent(
+    tenure_local: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    child = tenure.job(tenure_local, "mail")(lambda run: None)
+
+    def refuse() -> None:
+        raise tenure.Unavailable("the store is down")
+
+    @tenure.job(tenure_local, "job")
+    def parent(run: Run) -> None:
+        child.submit("a")
+        monkeypatch.setattr(Claim, "_is_lease_valid", lambda claim: False)
+        before_write(monkeypatch, lambda key, value: key == "job/run/job/a", refuse)
+
+    assert parent.run("a").state == "done"
 
 
 @pytest.fixture
@@ -282,6 +314,15 @@ def test_scheduled_function_finishes_its_list_without_its_lease(tenure_fake: Fak
 
     work(tenure.scheduled(tenure_fake, "job", every=60)(submit_all), seconds=60)
     assert (count_mails(tenure_fake), tenure_fake.jobs.problems()) == (3 * BATCH, [])
+
+
+def test_parent_finishes_although_every_worker_is_stopped_during_its_list(
+    tenure_fake: FakeCoordinator, mail: Job, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Claim, "is_winding_down", lambda *args: True)
+    parent = tenure.job(tenure_fake, "job", max_attempts=1)(lambda run: mail.submit_many(entries(3 * BATCH)))
+    assert [parent.run("a").state for _ in range(6)] == ["ready"] * 5 + ["done"]
+    assert count_mails(tenure_fake) == 3 * BATCH
 
 
 def test_parent_returns_to_the_queue_at_a_shutdown(
