@@ -27,9 +27,6 @@ def payment_for(order):
 def mark_paid(order):
     Path(f"{order}.paid").touch()
 
-def ship(order):
-    Path(f"{order}.shipped").touch(exist_ok=False)
-
 def email_of(customer):
     if customer == os.environ.get("HANGS_BEFORE_RECEIPT"):
         threading.Event().wait()

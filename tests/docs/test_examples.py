@@ -11,7 +11,6 @@ import pytest
 import tenure
 from tenure.cli.child_process import free_ports
 from tests.docs.markdown import examples, markdown_files, typed
-from tests.docs.support_shop import open_shop
 from tests.docs.support_terminals import Reader, as_replica, create_credentials, the_one_of
 from tests.docs.test_pages import PRINTED
 from tests.support import eventually
@@ -67,49 +66,6 @@ def test_election_runs_with_the_production_line_and_a_strategy(tmp_path: Path) -
         create_credentials(reader)
         reader.save("leader.py", program.replace('"consumer"', f'"consumer", {strategy}'))
         the_one_of([reader.start(as_replica("python leader.py", number)) for number in (1, 2, 3)], "leader.elected")
-
-
-def test_order_is_charged_once_and_shipped_through_a_kill(tmp_path: Path) -> None:
-    with open_shop(tmp_path, EXAMPLES["orders"], customers=1) as shop:
-        shop.stripe.hangs_for = "cus_001"
-        shop.stripe.declined = {"cus_002"}
-        first = shop.start_worker()
-        shop.submit_orders()
-        assert shop.stripe.hanging.wait(60)
-        first.end(signal.SIGKILL)
-        (submit,) = re.findall(r"`(fulfill.submit.*?)`", read("README.md"))
-        shop.reader.save("checkout.py", f"from orders import fulfill\norder = 'cus_002'\n{submit}")
-        shop.reader.run("python checkout.py")
-        shop.start_worker()
-        shop.wait_until_billed(shop.customers)
-        assert sorted(shop.stripe.requests) == ["cus_001", "cus_001", "cus_002"]
-        assert [path.stem for path in tmp_path.glob("*.shipped")] == ["cus_001"]
-
-
-def test_timeout_frees_a_job_that_hangs_on_a_socket(tmp_path: Path) -> None:
-    program = EXAMPLES["orders"].replace('"orders"', '"orders", timeout=3')
-    with open_shop(tmp_path, program, customers=3) as shop:
-        shop.stripe.hangs_for = "cus_002"
-        worker = shop.start_worker()
-        shop.submit_orders()
-        shop.wait_until_billed(shop.customers)
-        assert "job.abandoned" in worker.printed()
-        worker.end(signal.SIGTERM)
-        assert worker.process.returncode == 0
-
-
-def test_cancel_frees_a_job_that_hangs_on_a_socket(tmp_path: Path) -> None:
-    with open_shop(tmp_path, EXAMPLES["orders"], customers=3) as shop:
-        jobs, shop.stripe.hangs_for = shop.coordinator.jobs, "cus_001"
-        worker = shop.start_worker()
-        shop.submit_orders()
-        assert shop.stripe.hanging.wait(60)
-        jobs.cancel("orders", "cus_001")
-        eventually(lambda: "job.abandoned" in worker.printed(), 60, "the worker abandons the call")
-        assert jobs.run("orders", "cus_001").doubt is not None
-        shop.wait_until_billed(shop.customers)
-        worker.end(signal.SIGTERM)
-        assert worker.process.returncode == 0
 
 
 @pytest.mark.quick

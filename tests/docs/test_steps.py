@@ -65,6 +65,53 @@ def test_receipts_are_sent_after_mail_server_outage(customers: int, refused: int
         assert shop.mail.recipients() == [f"{customer}@example.com" for customer in shop.customers]
 
 
+def test_order_is_charged_once_through_a_kill_and_a_declined_one_is_not_paid(tmp_path: Path) -> None:
+    with open_shop(tmp_path, PROGRAMS["orders"], customers=1) as shop:
+        shop.mail.start()
+        shop.stripe.hangs_for = "cus_001"
+        shop.stripe.declined = {"cus_002"}
+        first = shop.start_worker()
+        shop.submit_orders()
+        assert shop.stripe.hanging.wait(60)
+        first.end(signal.SIGKILL)
+        (submit,) = re.findall(r"`(fulfill.submit.*?)`", read("docs/jobs/steps.md"))
+        shop.reader.save("checkout.py", f"from orders import fulfill\norder = 'cus_002'\n{submit}")
+        shop.reader.run("python checkout.py")
+        shop.start_worker()
+        shop.wait_until_billed(shop.customers)
+        assert sorted(shop.stripe.requests) == ["cus_001", "cus_001", "cus_002"]
+        assert [path.stem for path in tmp_path.glob("*.paid")] == ["cus_001"]
+        assert shop.mail.recipients() == ["cus_001@example.com"]
+
+
+def test_timeout_frees_a_job_that_hangs_on_a_socket(tmp_path: Path) -> None:
+    program = PROGRAMS["orders"].replace('"orders"', '"orders", timeout=3')
+    with open_shop(tmp_path, program, customers=3) as shop:
+        shop.mail.start()
+        shop.stripe.hangs_for = "cus_002"
+        worker = shop.start_worker()
+        shop.submit_orders()
+        shop.wait_until_billed(shop.customers)
+        assert "job.abandoned" in worker.printed()
+        worker.end(signal.SIGTERM)
+        assert worker.process.returncode == 0
+
+
+def test_cancel_frees_a_job_that_hangs_on_a_socket(tmp_path: Path) -> None:
+    with open_shop(tmp_path, PROGRAMS["orders"], customers=3) as shop:
+        shop.mail.start()
+        jobs, shop.stripe.hangs_for = shop.coordinator.jobs, "cus_001"
+        worker = shop.start_worker()
+        shop.submit_orders()
+        assert shop.stripe.hanging.wait(60)
+        jobs.cancel("orders", "cus_001")
+        eventually(lambda: "job.abandoned" in worker.printed(), 60, "the worker abandons the call")
+        assert jobs.run("orders", "cus_001").doubt is not None
+        shop.wait_until_billed(shop.customers)
+        worker.end(signal.SIGTERM)
+        assert worker.process.returncode == 0
+
+
 DRIVE_ONE_ORDER = """
 from datetime import timedelta
 from orders import fulfill
@@ -105,9 +152,8 @@ with JobDriver(fulfill, raise_errors=False) as driver:
 
 
 @pytest.mark.shows("O23")
-@pytest.mark.parametrize("page", ["README.md", "docs/jobs/steps.md"])
-def test_order_waits_for_a_pending_debit_and_is_charged_once(page: str, tmp_path: Path) -> None:
-    with open_shop(tmp_path, examples(page)["orders"], customers=1) as shop:
+def test_order_waits_for_a_pending_debit_and_is_charged_once(tmp_path: Path) -> None:
+    with open_shop(tmp_path, PROGRAMS["orders"], customers=1) as shop:
         shop.mail.start()
         shop.stripe.pending = {"cus_001"}
         shop.reader.save("drive.py", PENDING_DEBIT)
