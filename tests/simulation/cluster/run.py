@@ -41,7 +41,6 @@ class SimulationResult:
     """The result of one run. The same seed always gives the same result."""
 
     seed: int
-    seconds: float
     counts: Counter[str]
     fingerprint: str
 
@@ -88,9 +87,8 @@ def run(
             violations = check(world.history.events)
             if violations:
                 raise Violation("the history is invalid: " + "; ".join(violations[:5]))
-            return SimulationResult(
-                seed, world.loop.time(), world.counts + world.observer.counts, world.observer.fingerprint()
-            )
+            world.counts["simulated seconds"] = round(world.loop.time())
+            return SimulationResult(seed, world.counts + world.observer.counts, world.observer.fingerprint())
         except Exception as failure:
             if history is not None:
                 recorder.save(world.history.events, history)

@@ -50,6 +50,7 @@ def play(profile: str, seed: int) -> Counter[str]:
 def play_sequence(sequence: Sequence, seed: int) -> Counter[str]:
     with simulated(random.Random(seed)) as world:
         world.loop.run_until_complete(sequence(world))
+        world.counts["simulated seconds"] = round(world.loop.time())
         return world.counts
 
 

@@ -14,8 +14,11 @@ from tests.simulation.violation import Violation
 
 def play(profile: str, seed: int, *, inside: bool = True) -> Counter[str]:
     world = Simulation(seed, replace(PROFILES[profile], inside=inside))
+    started = world.now
     with patch.object(snapshots, "PIECE_BYTES", world.profile.piece_bytes):
         world.run()
     if world.checker.violations:
         raise Violation(": ".join(world.checker.violations[0]))
-    return Counter(acknowledged=len(world.checker.acked), elections=world.checker.elections)
+    counts = Counter(acknowledged=len(world.checker.acked), elections=world.checker.elections)
+    counts["simulated seconds"] = round(world.now - started)
+    return counts
