@@ -16,9 +16,6 @@ from tests.support.nodes import free_ports
 
 PAGES = ("cli", "operations")
 NODES = "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103"
-# These commands exit with status 1 here, because all nodes share one machine, the lease is not held, and ``recover``
-# needs ``--yes``.
-WARNS = ("tenure doctor", "tenure revoke", "tenure recover --listen 127.0.0.1:7101 --single\n")
 
 
 class Operator(ExitStack):
@@ -41,12 +38,12 @@ class Operator(ExitStack):
         ]
         if line in self._running and not again:
             return
-        if words[0] == "node" or "--watch" in words:
+        if words[0] == "node":
             self._running.add(line)
             self.callback(self.enter_context(start(words, self._directory)).kill)
             return
         done = tenure(words, self._directory, timeout_s=60)
-        assert done.returncode == 0 or (f"{line}\n".startswith(WARNS) and done.returncode == 1), (line, done)
+        assert done.returncode == 0, (line, done)
 
 
 @pytest.mark.parametrize("page", PAGES)
