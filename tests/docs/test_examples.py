@@ -20,7 +20,7 @@ EXAMPLES = examples("README.md")
 
 
 def test_every_example_is_run_here() -> None:
-    assert set(EXAMPLES) == {"election", "production", "orders"}
+    assert set(EXAMPLES) == {"election", "production"}
     elsewhere = {Path(name).stem.replace("_", "-") for name in markdown_files() if examples(name)} - {"README"}
     files = [
         path for room in ("docs", "integrations") for path in (Path(__file__).parent.parent / room).glob("test_*.py")
@@ -57,6 +57,16 @@ def test_standalone_nodes_do_not_reuse_the_data_of_the_first_example() -> None:
     """An address has its own data directory. A node that found that of the example would remain a group of one."""
     (address,) = re.findall(r'join\("(.*?)"', EXAMPLES["election"])
     assert address not in typed("README.md", "python -m cluster node")
+
+
+def test_two_processes_lead_with_different_slots(tmp_path: Path) -> None:
+    ((option, slot),) = re.findall(r"`(max_leaders=.*?)`.*`(.*?slot)`", read("README.md"))
+    program = EXAMPLES["election"].replace('"consumer"', f'"consumer", {option}')
+    program = program.replace("def consume():", f"def consume():\n    print('works on', {slot}, flush=True)")
+    with Reader(tmp_path, free_ports(9)) as reader:
+        reader.save("leader.py", program)
+        processes = [reader.start("exec python leader.py") for _ in range(2)]
+        assert the_one_of(processes, "works on 0") is not the_one_of(processes, "works on 1")
 
 
 def test_election_runs_with_the_production_line_and_a_strategy(tmp_path: Path) -> None:

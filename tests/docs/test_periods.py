@@ -30,7 +30,6 @@ with patch("time.sleep"), JobDriver([shipping, deliver]) as driver:
     ("page", "name", "shipped"),
     [
         ("docs/tutorial.md", "shipping", r"customer (\d+) has a parcel"),
-        ("docs/ko.md", "shipping", r"고객 (\d+) 배송"),
     ],
     ids=["tutorial", "ko"],
 )

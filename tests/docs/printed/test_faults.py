@@ -53,7 +53,6 @@ PROGRAMS = [
     Program("docs/jobs/schedules.md:report", "write_report"),
     Program("docs/jobs/schedules.md:notify", "send_webhooks"),
     Program("docs/ko.md:consume", "Path().glob"),
-    Program("docs/ko.md:shipping", "ship", child="deliver"),
     Program("docs/leader.md:consume", "consume_batch"),
     Program("docs/leader.md:consume-endless", "consume_batch"),
     Program("docs/leader.md:consume-ranked", "consume_batch"),
