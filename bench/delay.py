@@ -10,10 +10,10 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from pathlib import Path
 from statistics import median
 
 from bench.build import compiled
+from bench.report import cpu_s
 from tenure.testing import free_ports
 
 
@@ -35,8 +35,7 @@ class DelayProxy:
 
     def cpu_s(self) -> float:
         """The CPU time that the proxy has used so far."""
-        fields = Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()
-        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+        return cpu_s(self.pid)
 
 
 @contextmanager

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import argparse
+import ctypes
 import os
 import platform
 import subprocess
 import sys
+import time
 from collections.abc import Sequence
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
@@ -19,6 +21,14 @@ PACKAGES = ("uvloop", "pysyncobj", "msgpack", "cython")
 def print_line(text: str, file: TextIO = sys.stdout) -> None:
     file.write(text + "\n")
     file.flush()
+
+
+def cpu_s(pid: int) -> float:
+    """Return the CPU time that a process has used. The ticks in /proc are too coarse for an idle one."""
+    clock = ctypes.c_int()
+    if error := ctypes.CDLL(None).clock_getcpuclockid(pid, ctypes.byref(clock)):
+        raise OSError(error, os.strerror(error))
+    return time.clock_gettime(clock.value)
 
 
 def _processor() -> str:

@@ -1,0 +1,1 @@
+"""What an embedded node costs the web service that it runs in."""
