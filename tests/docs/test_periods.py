@@ -5,8 +5,6 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-import pytest
-
 from tests.docs.markdown import examples
 from tests.docs.support_terminals import Reader
 
@@ -26,17 +24,10 @@ with patch("time.sleep"), JobDriver([shipping, deliver]) as driver:
 """
 
 
-@pytest.mark.parametrize(
-    ("page", "name", "shipped"),
-    [
-        ("docs/tutorial.md", "shipping", r"customer (\d+) has a parcel"),
-    ],
-    ids=["tutorial", "ko"],
-)
-def test_each_customer_gets_one_parcel_a_day(tmp_path: Path, page: str, name: str, shipped: str) -> None:
+def test_each_customer_gets_one_parcel_a_day(tmp_path: Path) -> None:
     with Reader(tmp_path, TENURE_CONNECT="local") as reader:
         reader.save("shop.py", examples("docs/tutorial.md")["shop"])
-        reader.save("shipping.py", examples(page)[name])
+        reader.save("shipping.py", examples("docs/tutorial.md")["shipping"])
         reader.save("drive.py", TWO_DAYS)
-        customers = list(map(int, re.findall(shipped, reader.run("python drive.py"))))
+        customers = list(map(int, re.findall(r"customer (\d+) has a parcel", reader.run("python drive.py"))))
     assert sorted(customers[:20]) == sorted(customers[20:]) == list(range(1, 21))
