@@ -1,4 +1,4 @@
-"""Runs the shipping examples whose ids contain the day over two days."""
+"""Runs the tutorial's shipping example, whose ids contain the day, over two days."""
 
 from __future__ import annotations
 
