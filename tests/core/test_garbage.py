@@ -282,6 +282,7 @@ async def call_async(scene: Scene, failure: Any) -> None:
 
 @pytest.mark.usefixtures("no_collector")
 @pytest.mark.parametrize("name", FAILURES)
+@pytest.mark.shows("O14")
 def test_failure_frees_the_variables_of_its_frames(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     with FakeCoordinator(real_time=True) as fake:
         scene = Scene(fake, Timeouts(monkeypatch))
@@ -310,6 +311,7 @@ def resources() -> tuple[int, int]:
 
 @pytest.mark.usefixtures("no_collector")
 @pytest.mark.parametrize("has_tls", [False, True], ids=["plain", "tls"])
+@pytest.mark.shows("O14")
 def test_reconnection_frees_descriptors_and_tls_sessions(has_tls: bool, tmp_path: Path) -> None:
     (port,) = free_ports(1)
     address = f"{HOST}:{port}"

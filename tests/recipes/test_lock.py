@@ -47,6 +47,7 @@ def test_lock_raises_if_another_has_it(tenure_fake: FakeCoordinator) -> None:
 
 
 @pytest.mark.parametrize("kind", [tenure.Lock, tenure.aio.Lock])
+@pytest.mark.shows("O3")
 def test_acquire_returns_false_only_if_its_arguments_limit_the_wait(tenure_fake: FakeCoordinator, kind: Any) -> None:
     lock = kind(tenure_fake, "order", wait_time=0)
 

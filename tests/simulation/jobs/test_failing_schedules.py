@@ -60,6 +60,7 @@ def calls_of(node_ids: list[str], fails_after_s: float = 0.0, every: int = EVERY
     [{}, {"fails_after_s": 7.3}, {"fails_after_s": 1000, "timeout": 7.3}, {"fails_after_s": 7.3, "catch_up": "all"}],
     ids=["fast", "slow", "timeout", "backlog"],
 )
+@pytest.mark.shows("O12")
 def test_another_replica_takes_the_run_after_a_failed_one(node_ids: list[str], options: dict[str, Any]) -> None:
     replicas = [call.node_id.partition(":")[0] for call in calls_of(node_ids, **options)]
     assert replicas[0] == "sick"
