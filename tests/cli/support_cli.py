@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
@@ -90,3 +91,16 @@ def fill(pipe: int) -> None:
 def is_one_line(text: str) -> bool:
     """Return whether an error message is a single line that starts with the program name."""
     return text.startswith("tenure: ") and text.endswith("\n") and text.count("\n") == 1 and "Traceback" not in text
+
+
+def run(directory: Path, line: str, status: int = 0, **variables: str) -> str:
+    result = tenure(line.split(), directory, env=variables)
+    assert result.returncode == status, result.stdout + result.stderr
+    return result.stdout + result.stderr
+
+
+def findings(directory: Path, address: str) -> list[str]:
+    found = json.loads(run(directory, f"doctor --connect {address} --json", 1))["findings"]
+    # If this process stalls during one of its nodes' few writes, their disks look slow.
+    found = [each for each in found if not each["text"].startswith("a disk write")]
+    return [f"{each['severity']}: {each['text']}; {each['remedy']}" for each in found]

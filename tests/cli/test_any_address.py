@@ -11,26 +11,13 @@ from typing import Any
 import pytest
 
 import tenure
-from tests.cli.support_cli import tenure as command
+from tests.cli.support_cli import findings, run
 from tests.cluster.group.conftest import fleet
 from tests.cluster.group.support import WITHIN_S, Fleet
 from tests.support import eventually
 from tests.support.nodes import free_ports
 
 __all__ = ["fleet"]
-
-
-def run(directory: Path, line: str, status: int = 0, **variables: str) -> str:
-    result = command(line.split(), directory, env=variables)
-    assert result.returncode == status, result.stdout + result.stderr
-    return result.stdout + result.stderr
-
-
-def findings(directory: Path, address: str) -> list[str]:
-    found = json.loads(run(directory, f"doctor --connect {address} --json", 1))["findings"]
-    # If this process stalls during one of its nodes' few writes, their disks look slow.
-    found = [each for each in found if not each["text"].startswith("a disk write")]
-    return [f"{each['severity']}: {each['text']}; {each['remedy']}" for each in found]
 
 
 @pytest.fixture

@@ -25,11 +25,12 @@ from tenure.electors.leadership.campaign import Campaign, Preference
 from tenure.electors.reports.status import read_elections
 from tenure.health.elections import election_problems
 from tenure.runtime.steps import without_loop
-from tests.cli.support_cli import WITHIN_S, environ, fill, is_one_line, start, tenure
+from tests.cli.support_cli import WITHIN_S, environ, fill, is_one_line, tenure
+from tests.cli.support_lock import IGNORES_TERM, Locks, lines
+from tests.cli.support_lock import locks as locks
 from tests.support import eventually
 from tests.support.nodes import NodeGroup, free_ports
 
-IGNORES_TERM = (sys.executable, str(Path(__file__).with_name("program_ignores_term.py")))
 FINISHES_CHILD = (sys.executable, str(Path(__file__).with_name("program_finishes_child.py")))
 NEEDS_PROC = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 
@@ -38,36 +39,6 @@ NEEDS_PROC = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 def group(tenure_group: NodeGroup) -> NodeGroup:
     tenure_group.start()
     return tenure_group
-
-
-class Locks:
-    """Starts ``tenure lock`` processes, and kills any that are still running on ``close``."""
-
-    def __init__(self, group: NodeGroup, directory: Path) -> None:
-        self.endpoints = group.endpoints
-        self._directory = directory
-        self._started: list[subprocess.Popen[str]] = []
-
-    def run(self, *arguments: str) -> subprocess.CompletedProcess[str]:
-        return tenure(["lock", *arguments], self._directory, env={"TENURE_CONNECT": self.endpoints})
-
-    def start(self, *arguments: str, stderr: int = subprocess.PIPE) -> subprocess.Popen[str]:
-        process = start(["lock", *arguments], self._directory, env={"TENURE_CONNECT": self.endpoints}, stderr=stderr)
-        self._started.append(process)
-        return process
-
-    def close(self) -> None:
-        for process in self._started:
-            if process.poll() is None:
-                process.kill()
-            process.communicate()
-
-
-@pytest.fixture
-def locks(group: NodeGroup, tmp_path: Path) -> Iterator[Locks]:
-    made = Locks(group, tmp_path)
-    yield made
-    made.close()
 
 
 @pytest.fixture(scope="module")
@@ -148,10 +119,6 @@ def test_invalid_strategy_options_are_refused(locks: Locks, options: str) -> Non
 def holder_token(coordinator: api.Coordinator, name: str) -> int | None:
     leader = coordinator.state(name).leader
     return None if leader is None else int(leader.token)
-
-
-def lines(path: Path) -> list[str]:
-    return path.read_text().splitlines() if path.exists() else []
 
 
 @pytest.mark.quick

@@ -14,7 +14,7 @@ from tenure._connect_raft import raft_of
 from tenure.cli.output import duration
 from tenure.cluster.protocol.status import Report
 from tenure.cluster.recovery.recover import Survivors, _check
-from tests.cli.test_any_address import run
+from tests.cli.support_cli import run
 from tests.cluster.faults.support_group import status_of
 from tests.cluster.group.conftest import fleet
 from tests.cluster.group.support import WITHIN_S, Fleet

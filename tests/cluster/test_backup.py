@@ -2,29 +2,20 @@
 
 from __future__ import annotations
 
-import json
 import subprocess
 import threading
 import time
-from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 import tenure
 from tests.cli.support_cli import tenure as command
+from tests.cluster.support_backup import restore, run_json
 from tests.support import eventually
 from tests.support.nodes import NodeGroup, NodeProcess
 
 LEASE_S = 3.0
-
-
-def run_json(arguments: Sequence[str], cwd: Path) -> Any:
-    """Run a command with ``--json``, check that it succeeds, and return its parsed output."""
-    done = command([*arguments, "--json"], cwd)
-    assert done.returncode == 0, done.stderr
-    return json.loads(done.stdout)
 
 
 class Load:
@@ -60,13 +51,6 @@ class Load:
         for thread in self._threads:
             thread.join()
         assert not self.errors
-
-
-def restore(node: NodeProcess, saved: str, cwd: Path) -> Any:
-    """Restore the backup into a new data directory for this node."""
-    node.data_dir = node.data_dir.with_name(node.data_dir.name + "-restored")
-    group = ["--listen", node.address, "--peers", ",".join(node.peers), "--data-dir", str(node.data_dir)]
-    return run_json(["snapshot", "restore", saved, *group], cwd)
 
 
 @pytest.mark.shows("E15", "I2")

@@ -9,7 +9,7 @@ import pytest
 import tenure
 from tenure.core.index import RESERVATION_S
 from tenure.testing import FakeCoordinator
-from tests.contract.test_index import Client
+from tests.contract.support_index import Client
 from tests.support.nodes import NodeGroup
 
 

@@ -12,7 +12,7 @@ import tenure
 from tenure._connect_raft import raft_of
 from tenure.cluster.platform.files import BEFORE_RECOVERY_SUFFIX
 from tenure.testing import FakeCoordinator
-from tests.cluster.test_backup import restore, run_json
+from tests.cluster.support_backup import restore, run_json
 from tests.support import eventually
 from tests.support.losses import PATIENCE_S, assert_covers, decided_losses
 from tests.support.nodes import NodeGroup

@@ -6,9 +6,10 @@ import asyncio
 import contextlib
 import gc
 import os
+import signal
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from tenure.electors.runs.background import background
@@ -67,3 +68,19 @@ async def _tasks() -> set[Any]:
 def batches(rounds: int) -> Iterator[range]:
     for first in range(0, rounds, BATCH_SIZE):
         yield range(first, min(rounds, first + BATCH_SIZE))
+
+
+class Broken(Exception):
+    pass
+
+
+def interrupt(when: Callable[[], object]) -> threading.Thread:
+    """Start a thread that sends SIGINT to the main thread as soon as ``when()`` is true."""
+
+    def run() -> None:
+        eventually(when, TIMEOUT_S)
+        signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
+
+    thread = threading.Thread(target=run)
+    thread.start()
+    return thread

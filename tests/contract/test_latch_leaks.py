@@ -12,9 +12,8 @@ import pytest
 
 from tenure.testing import FakeCoordinator
 from tests.contract.support_forms import TIMEOUT_S, LoopThread
-from tests.contract.support_leaks import LeakCheck, batches
-from tests.contract.test_latch import CallbackLog, Latch
-from tests.contract.test_run_leaks import Broken, interrupt
+from tests.contract.support_latch import CallbackLog, Latch
+from tests.contract.support_leaks import Broken, LeakCheck, batches, interrupt
 from tests.support import eventually
 
 

@@ -19,8 +19,8 @@ import tenure.types
 from tenure.core.limits import is_listed
 from tests.contract.conftest import FORMS, STRATEGIC_FORMS
 from tests.contract.support_forms import TIMEOUT_S, Call, Form, Work
-from tests.contract.support_leaks import LeakCheck, batches
-from tests.core.test_interrupts import interrupted_at
+from tests.contract.support_leaks import Broken, LeakCheck, batches, interrupt
+from tests.core.support_interrupts import interrupted_at
 from tests.strategic.support import candidates_of
 from tests.support import eventually
 
@@ -28,10 +28,6 @@ from tests.support import eventually
 INSTRUCTIONS = 150
 
 pytestmark = pytest.mark.parametrize("form", [*FORMS, *STRATEGIC_FORMS], indirect=True)
-
-
-class Broken(Exception):
-    pass
 
 
 @pytest.fixture
@@ -49,18 +45,6 @@ def ended(calls: list[Call]) -> list[type[BaseException] | None]:
         except BaseException as error:
             found.append(type(error))
     return found
-
-
-def interrupt(when: Callable[[], object]) -> threading.Thread:
-    """Start a thread that sends SIGINT to the main thread as soon as ``when()`` is true."""
-
-    def run() -> None:
-        eventually(when, TIMEOUT_S)
-        signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
-
-    thread = threading.Thread(target=run)
-    thread.start()
-    return thread
 
 
 def waits(form: Form, coordinator: Any, name: str) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.core.test_processes import run
+from tests.core.support_processes import run
 
 pytestmark = pytest.mark.shows("J1")
 

@@ -17,7 +17,7 @@ from tenure.core.values import Outcome
 from tenure.electors.runs.tasks import AsyncLeaderElector
 from tenure.recipes import Limit
 from tenure.recipes.limit import AsyncLimit
-from tests.core.test_interrupts import CORE, TENURE, TimeLimitError, interrupted_at, is_free
+from tests.core.support_interrupts import CORE, TENURE, TimeLimitError, interrupted_at, is_free
 from tests.support import eventually
 
 Form = Callable[[Any], Callable[[], object]]

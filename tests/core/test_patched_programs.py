@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from tests.core.test_processes import run
+from tests.core.support_processes import run
 from tests.support.project_files import ROOT
 
 pytestmark = [pytest.mark.shows("H6", "H12")]

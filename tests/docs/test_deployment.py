@@ -20,6 +20,7 @@ from tenure.cli.main import actions_of, make_parser
 from tenure.cluster import Tls
 from tests.cli.support_cli import environ
 from tests.docs.markdown import at_ports, typed
+from tests.docs.support_deployment import documents, variables
 from tests.docs.support_terminals import Reader, create_standalone_certificates, needs, ports_of
 from tests.support.nodes import NodeGroup
 from tests.support.project_files import ROOT, files, read
@@ -29,17 +30,9 @@ MANIFESTS = files("deploy/kubernetes", suffixes=(".yaml",))
 PROGRAM = "/opt/tenure/bin/tenure"
 
 
-def documents(name: str) -> list[dict[str, Any]]:
-    return list(pytest.importorskip("yaml").safe_load_all(read(name)))
-
-
 def stateful_set() -> dict[str, Any]:
     (found,) = (each for name in MANIFESTS for each in documents(name) if each["kind"] == "StatefulSet")
     return found
-
-
-def variables(lines: str) -> dict[str, str]:
-    return dict(line.split("=", 1) for line in lines.splitlines() if line and not line.startswith("#"))
 
 
 def commands_of_units() -> Iterator[tuple[str, list[str], dict[str, str]]]:

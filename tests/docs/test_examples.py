@@ -11,8 +11,8 @@ import pytest
 import tenure
 from tenure.cli.child_process import free_ports
 from tests.docs.markdown import examples, markdown_files, typed
+from tests.docs.support_pages import PRINTED
 from tests.docs.support_terminals import Reader, as_replica, create_credentials, the_one_of
-from tests.docs.test_pages import PRINTED
 from tests.support import eventually
 from tests.support.project_files import read
 

@@ -15,8 +15,8 @@ import tenure
 from tenure.cluster import Tls
 from tests.cluster.support_metrics import probe
 from tests.docs.markdown import examples, rows, typed
+from tests.docs.support_deployment import documents, variables
 from tests.docs.support_terminals import Reader, Terminal, create_certificate, needs, wait_for_more
-from tests.docs.test_deployment import documents, variables
 from tests.support import eventually
 from tests.support.nodes import free_ports
 from tests.support.project_files import ROOT, files, read

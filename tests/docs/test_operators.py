@@ -12,9 +12,9 @@ import pytest
 from tenure import connect
 from tests.cli.support_cli import start, tenure
 from tests.docs.markdown import at_ports, blocks, typed
+from tests.docs.support_pages import PAGES
 from tests.support.nodes import free_ports
 
-PAGES = ("cli", "operations")
 NODES = "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103"
 
 

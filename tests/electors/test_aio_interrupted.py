@@ -14,7 +14,7 @@ import tenure.electors
 from tenure.core.values import Outcome
 from tenure.electors.runs import cancellation, lead
 from tenure.electors.runs.tasks import AsyncLeaderElector
-from tests.core.test_interrupts import TimeLimitError, interrupted_at
+from tests.core.support_interrupts import TimeLimitError, interrupted_at
 from tests.electors.stub_coordinator import StubCoordinator
 from tests.electors.support_tasks import raising, spin_loop, waiting
 

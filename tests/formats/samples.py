@@ -31,8 +31,8 @@ from tenure.core.arguments import metadata
 from tenure.core.values import Outcome
 from tenure.electors.candidates.roster import ENTRIES, CandidateEntry
 from tenure.recipes.migration import record_key, record_value
-from tests.cluster.net.test_handshake import shake
-from tests.cluster.server.test_retries import Client, turns
+from tests.cluster.net.support import shake
+from tests.cluster.server.support import Client, turns
 from tests.simulation.raft.lab import World
 
 Samples = Iterator[tuple[str, Any]]

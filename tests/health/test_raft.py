@@ -18,7 +18,7 @@ from tenure.cluster.client import operations
 from tenure.cluster.replica import delay, node, replica
 from tenure.core.values import moment
 from tenure.health import backend
-from tests.cli.test_any_address import findings, run
+from tests.cli.support_cli import findings, run
 from tests.cluster.faults.support_machine import small_disk
 from tests.cluster.group.conftest import fleet
 from tests.cluster.group.support import Fleet

@@ -13,7 +13,7 @@ import tenure
 from tenure.core.limits import ELECTION_RECORDS
 from tenure.stores.rules.grace import Grace
 from tenure.stores.rules.requests import Rule
-from tests.cli.test_any_address import run
+from tests.cli.support_cli import run
 from tests.health.support import WITHIN_S, await_problems
 from tests.stores.support_servers import Redis
 from tests.support import eventually

@@ -12,70 +12,16 @@ import pytest
 import tenure
 from tenure.jobs.storage import JobStorage
 from tenure.runtime.steps import without_loop
-from tests.docs.markdown import examples
-from tests.integrations.support import Servers
-from tests.integrations.test_django import FILES, SETTINGS, project
+from tests.integrations.support_billing import servers_of
+from tests.integrations.support_django import project
 from tests.jobs.support_lost_writes import until
 from tests.stores.support_postgresql import DurablePostgres, disconnect, promote
 from tests.support import eventually
-from tests.support.services import CARD, CONFIGURE_STRIPE, MailServer, StripeServer, running_stripe, stripe_variables
+from tests.support.services import CARD, MailServer, StripeServer, running_stripe, stripe_variables
 
 __all__ = ["project"]
 
 CUSTOMERS = [f"cus_{number:04}" for number in range(150)]
-RECIPE = examples("docs/jobs/billing.md")
-PREPARE = """
-import os, django; django.setup()
-from django.core.management import call_command
-from shop.models import Customer, Invoice
-
-call_command("migrate", run_syncdb=True, verbosity=0)
-numbers = range(int(os.environ["CUSTOMERS"]))
-Customer.objects.bulk_create(Customer(stripe_id=f"cus_{n:04}", email=f"{n}@example.com") for n in numbers)
-Customer.objects.update(payment_method="pm_card")
-Invoice.objects.bulk_create(Invoice(customer=each, amount=900) for each in Customer.objects.all())
-"""
-TWO_NIGHTS = """
-from shop.jobs import bill, billing
-from tenure.testing import JobDriver
-
-with JobDriver([billing, bill]) as driver:
-    driver.advance(2 * 24 * 3600)
-    assert not driver.coordinator.jobs.problems()
-print("unpaid:", Invoice.objects.filter(paid=False).count())
-"""
-OVERLAP = """
-from shop.jobs import bill, billing, coordinator
-from tenure.testing import eventually
-
-billing.run("monday")
-billing.run("tuesday")
-with bill:
-    eventually(lambda: not list(coordinator.jobs.runs()), 90)
-assert Invoice.objects.get().paid
-"""
-CHANGES = """
-import django; django.setup()
-from shop.models import Customer, Invoice
-
-Invoice.objects.update(paid=False)
-Invoice.objects.filter(customer__stripe_id="cus_0001").update(paid=True)
-Invoice.objects.create(customer=Customer.objects.get(stripe_id="cus_0006"), amount=900)
-"""
-
-
-def servers_of(project: Path, settings: str, **variables: str) -> Servers:
-    files = {
-        "settings.py": SETTINGS + FILES["settings"] + CONFIGURE_STRIPE + settings,
-        "shop/models.py": RECIPE["models"],
-        "shop/jobs.py": RECIPE["jobs"],
-        "prepare.py": PREPARE,
-        "first.py": PREPARE + TWO_NIGHTS,
-        "overlap.py": PREPARE + OVERLAP,
-        "repeat.py": "import django; django.setup()\nfrom shop.models import Invoice" + TWO_NIGHTS,
-        "later.py": CHANGES + TWO_NIGHTS,
-    }
-    return Servers(project, files, DJANGO_SETTINGS_MODULE="settings", **variables)
 
 
 @pytest.mark.shows("M20", "N15", "N17", "O23")

@@ -8,9 +8,8 @@ import shutil
 import signal
 import subprocess
 import sys
-from contextlib import closing, suppress
+from contextlib import suppress
 from datetime import timezone
-from http.client import HTTPConnection
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -18,54 +17,13 @@ import pytest
 
 import tenure
 from tests.cli.support_cli import environ
-from tests.docs.markdown import examples, typed
-from tests.integrations.support import Servers, with_pid_output
+from tests.docs.markdown import typed
+from tests.integrations.support import with_pid_output
+from tests.integrations.support_django import FILES, SETTINGS, reader, responds
+from tests.integrations.support_django import project as project
 from tests.support import eventually
 from tests.support.nodes import NodeGroup, free_ports
 from tests.support.postgres import running_postgres
-
-pytest.importorskip("django")
-
-FILES = examples("docs/integrations/django.md")
-SETTINGS = """
-SECRET_KEY = "x"
-INSTALLED_APPS = ["shop", "tenure.integrations.django"]
-DEFAULT_AUTO_FIELD = "django.db.models.AutoField"
-DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3"}}
-USE_TZ = True
-EMAIL_BACKEND = "django.core.mail.backends.console.EmailBackend"
-ROOT_URLCONF = "shop"
-ALLOWED_HOSTS = ["*"]
-"""
-IMPORT_STOCK = """
-import tenure
-from django.core.management.base import BaseCommand
-from tenure.integrations.django import coordinator
-
-class Command(BaseCommand):
-    def handle(self, *args, **options):
-        with tenure.Lock(coordinator, "import-stock"):
-            return "stock imported"
-"""
-
-
-@pytest.fixture
-def project(tmp_path: Path) -> Path:
-    commands = tmp_path / "shop" / "management" / "commands"
-    commands.mkdir(parents=True)
-    for package in (commands, commands.parent):
-        (package / "__init__.py").touch()
-    (tmp_path / "shop" / "__init__.py").write_text("urlpatterns = []\n")
-    (tmp_path / "settings.py").write_text(SETTINGS)
-    (tmp_path / "wsgi.py").write_text(FILES["wsgi"])
-    (tmp_path / "shop" / "jobs.py").write_text(FILES["jobs"])
-    (tmp_path / "shop" / "tests.py").write_text(FILES["tests"])
-    (tmp_path / "manage.py").write_text(
-        "from django.core.management import execute_from_command_line\nexecute_from_command_line()\n"
-    )
-    (tmp_path / "shop" / "models.py").write_text(FILES["models"])
-    (commands / "import_stock.py").write_text(IMPORT_STOCK)
-    return tmp_path
 
 
 def start(project: Path, nodes: str, *arguments: str) -> subprocess.Popen[str]:
@@ -153,13 +111,6 @@ SERVERS = {
     "uwsgi-lazy": f"{UWSGI} --lazy-apps --processes 1{STOP}",
     "uvicorn": "uvicorn asgi:application --port PORT",
 }
-
-
-def responds(port: int) -> bool:
-    with closing(HTTPConnection("127.0.0.1", port, timeout=10)) as connection, suppress(OSError):
-        connection.request("GET", "/")
-        return connection.getresponse().status == 404
-    return False
 
 
 @pytest.mark.shows("J2", "J18", "J22")
@@ -318,10 +269,6 @@ def test_job_runs_inline_on_callers_connection_and_in_worker(project: Path) -> N
     (project / "counting.py").write_text(COUNT)
     printed, stderr = start(project, "local", "counting").communicate(timeout=60)
     assert printed.splitlines() == [f"{id} {pk}" for id in ("here", "iterating", "worker") for pk in (1, 2, 3)], stderr
-
-
-def reader(project: Path, more: str = "") -> Servers:
-    return Servers(project, {"settings.py": SETTINGS + FILES["settings"] + more}, DJANGO_SETTINGS_MODULE="settings")
 
 
 @pytest.mark.shows("O24")

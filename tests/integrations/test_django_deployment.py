@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.integrations.support import PRINT_IF_WORKING, Servers
-from tests.integrations.test_django import FILES, SETTINGS, project, reader, responds
+from tests.integrations.support_django import FILES, SETTINGS, project, reader, responds
 from tests.stores.support_postgresql import DurablePostgres
 from tests.stores.support_servers import Redis
 from tests.support import eventually

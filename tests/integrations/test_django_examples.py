@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from tests.integrations.support import Servers
-from tests.integrations.test_django import FILES, SETTINGS, project
+from tests.integrations.support_django import FILES, SETTINGS, project
 from tests.support.services import MailServer
 
 __all__ = ["project"]

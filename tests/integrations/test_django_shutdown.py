@@ -8,7 +8,7 @@ import pytest
 
 import tenure
 from tests.integrations.support import Servers
-from tests.integrations.test_django import project
+from tests.integrations.support_django import project
 from tests.support import eventually
 
 __all__ = ["project"]

@@ -14,7 +14,7 @@ import pytest
 import tenure
 from tenure.testing import JobDriver, every_crash
 from tests.cli.support_cli import environ
-from tests.stores.test_mysql import Mysql
+from tests.stores.support_mysql import Mysql
 from tests.support.postgres import running_postgres
 
 pytest.importorskip("django")

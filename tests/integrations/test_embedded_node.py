@@ -17,7 +17,7 @@ from tenure.cluster.replica import shared_node
 from tenure.integrations._environment import check, connect_as_configured, embeds_node
 from tests.cluster.support_metrics import probe
 from tests.integrations.support import Servers
-from tests.integrations.test_django import project
+from tests.integrations.support_django import project
 from tests.support import eventually
 from tests.support.certificates import HOST, Authority
 from tests.support.nodes import NodeGroup, free_ports

@@ -6,7 +6,7 @@ import textwrap
 
 import pytest
 
-from tests.core.test_processes import run
+from tests.core.support_processes import run
 
 # The first run is in its step when the main thread ends, and uses a thread pool after the job has been closed.
 PROGRAM = """

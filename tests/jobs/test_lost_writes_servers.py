@@ -23,10 +23,10 @@ from tenure.jobs.attempt import step_table
 from tenure.jobs.execution import ticker
 from tenure.jobs.storage import JobStorage
 from tenure.stores.rules import losses
-from tests.cluster.test_backup import run_json
+from tests.cluster.support_backup import run_json
 from tests.jobs.support_jobs import stepping
 from tests.jobs.support_lost_writes import CUSTOMERS, LEASE_S, PARENTS, PLAIN, Shop, until
-from tests.jobs.transactions.test_outbox import move
+from tests.jobs.transactions.support import move
 from tests.stores.support_postgresql import DurablePostgres, disconnect, promote, url_of_both
 from tests.stores.support_redis import download_backup, follow, sentinel_url, watched
 from tests.stores.support_servers import Redis

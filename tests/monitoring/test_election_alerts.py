@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.docs.markdown import typed
-from tests.monitoring.test_alerts import EXPRESSIONS, RULES, Prometheus, needs, prometheus
+from tests.monitoring.support import EXPRESSIONS, RULES, Prometheus, needs, prometheus
 from tests.stores.support_servers import Postgres
 from tests.support import eventually
 from tests.support.nodes import free_ports

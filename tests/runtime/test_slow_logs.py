@@ -15,7 +15,7 @@ from tenure._connect_raft import raft_of
 from tenure._coordinator import Coordinator
 from tenure.runtime import logs
 from tenure.testing import free_ports
-from tests.core.test_processes import run
+from tests.core.support_processes import run
 from tests.support import eventually
 
 WITHIN_S = 20

@@ -5,13 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-import subprocess
-import sys
 import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -20,13 +17,13 @@ import tenure
 from bench.delay import delayed
 from tenure.errors import LossReason
 from tenure.stores import Swap, lookup
-from tenure.stores.rules.bodies import NameBody, decode
 from tenure.stores.rules.leases import LeaseRules
 from tenure.stores.rules.records import WRITES_MAX
 from tenure.types import Extended, NotHeld
 from tests.stores.support_memory import expire_soon
 from tests.stores.support_memory import frequent_renewals as frequent_renewals
 from tests.stores.support_servers import Postgres, Redis
+from tests.stores.support_writer import stored, writer
 from tests.support import eventually
 from tests.support.real_time import wait_for_renewal
 
@@ -51,29 +48,10 @@ def distant(server: Any, url: str, round_trip_s: float) -> Iterator[str]:
         yield url.replace(address, proxy.address)
 
 
-@contextlib.contextmanager
-def writer(url: str, mode: str, lease_time: float) -> Iterator[subprocess.Popen[bytes]]:
-    """Run a process that writes records under the lease ``job``, with early release on process death disabled."""
-    command = [sys.executable, str(Path(__file__).with_name("program_writer.py")), url, mode, str(lease_time)]
-    with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
-        try:
-            assert process.stdout is not None
-            assert process.stdout.readline()
-            yield process
-        finally:
-            process.kill()
-
-
 def held(coordinator: tenure.Coordinator, name: str = "job", **options: Any) -> tenure.Lease:
     lease = coordinator.acquire(name, **options)
     assert lease is not None
     return lease
-
-
-def stored(url: str) -> NameBody:
-    with contextlib.closing(lookup.find(url).store()) as store:
-        store.open(10.0)
-        return decode(NameBody, "n/job", store.read("n/job", 10.0).value)
 
 
 def count_requests(url: str, monkeypatch: pytest.MonkeyPatch) -> list[int]:

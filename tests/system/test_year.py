@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
-from bench.report import ROOT
-from tests.system.year.datacenter import missing_requirement
 from tests.system.year.ledger import Ledger, append
+from tests.system.year.support import passes
 
 GOOD = (
     "a:1 migrated 1",
@@ -47,15 +44,6 @@ def test_verdict_finds_each_kind_of_harm(
         append(ledger.file, *each.split())
         ledger.read()
     assert [name for name, cases in ledger.harm(accepted, tokens).items() if cases] == expected
-
-
-def passes(module: str, logs: Path, *options: str) -> None:
-    if reason := missing_requirement():
-        pytest.skip(reason)
-    command = [sys.executable, "-m", module, f"--keep={logs}", *options]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, f"{done.stderr}{done.stdout}The logs are in {logs}"
-    assert "PASSED" in done.stdout
 
 
 @pytest.mark.alone

@@ -12,21 +12,15 @@ from tenure.core.api.lease import AsyncLease
 from tenure.core.limits import CLOCK_DRIFT
 from tenure.runtime.errors import Unavailable
 from tests.cluster.client.fake_cluster import LOST_REPLY, SEVERED_AFTER, Fate
-from tests.cluster.client.support import World, simulate
+from tests.cluster.client.support import World, auto_extended, simulate
 
 pytestmark = pytest.mark.quick
-
-
-async def held(world: World, name: str, lease_time: float = 3.0, **more: object) -> AsyncLease:
-    lease = await world.aio.acquire(name, lease_time=lease_time, auto_extend=True, **more)  # type: ignore[arg-type]
-    assert lease is not None
-    return lease
 
 
 @pytest.mark.shows("A9")
 def test_one_renewal_serves_all_leases_of_a_session() -> None:
     async def scenario(world: World) -> None:
-        leases = [await held(world, f"job/{n}") for n in range(200)]
+        leases = [await auto_extended(world, f"job/{n}") for n in range(200)]
         assert len(world.cluster.of(Op.SESSION_OPEN)) == 1
         await world.advance(30)
         renewals = len(world.cluster.of(Op.SESSION_RENEW))
@@ -40,7 +34,7 @@ def test_one_renewal_serves_all_leases_of_a_session() -> None:
 
 def test_renewal_begins_at_a_third_of_the_lease() -> None:
     async def scenario(world: World) -> None:
-        lease = await held(world, "job", 9)
+        lease = await auto_extended(world, "job", 9)
         granted_at = world.now
         await world.until(lambda: world.cluster.of(Op.SESSION_RENEW))
         assert 3.0 <= world.now - granted_at <= 3.35
@@ -51,7 +45,7 @@ def test_renewal_begins_at_a_third_of_the_lease() -> None:
 
 def test_one_session_per_lease_time() -> None:
     async def scenario(world: World) -> None:
-        leases = [await held(world, f"job/{n}", 2.0 + n % 2) for n in range(6)]
+        leases = [await auto_extended(world, f"job/{n}", 2.0 + n % 2) for n in range(6)]
         assert [request.op[1] for request in world.cluster.of(Op.SESSION_OPEN)] == [2000, 3000]
         for lease in leases:
             await lease.release()
@@ -62,7 +56,7 @@ def test_one_session_per_lease_time() -> None:
 @pytest.mark.shows("C4")
 def test_the_last_release_leaves_no_timer_and_no_renewal() -> None:
     async def scenario(world: World) -> None:
-        leases = [await held(world, f"job/{n}") for n in range(3)]
+        leases = [await auto_extended(world, f"job/{n}") for n in range(3)]
         await world.advance(5)
         for lease in leases:
             assert await lease.release() is True
@@ -71,7 +65,7 @@ def test_the_last_release_leaves_no_timer_and_no_renewal() -> None:
         await world.advance(60)
         assert len(world.cluster.seen) <= before + 1
         # The old session has expired by now, so a new lease opens a new one.
-        lease = await held(world, "job/1")
+        lease = await auto_extended(world, "job/1")
         assert len(world.cluster.of(Op.SESSION_OPEN)) == 2
         await lease.release()
 
@@ -81,10 +75,10 @@ def test_the_last_release_leaves_no_timer_and_no_renewal() -> None:
 @pytest.mark.shows("A11")
 def test_an_idle_session_is_used_again_and_its_leases_are_safe() -> None:
     async def scenario(world: World) -> None:
-        first = await held(world, "job/1")
+        first = await auto_extended(world, "job/1")
         await first.release()
         await world.advance(2.5)
-        lease = await held(world, "job/2")
+        lease = await auto_extended(world, "job/2")
         assert len(world.cluster.of(Op.SESSION_OPEN)) == 1
         assert lease.remaining() > 2.9
         # The lease is renewed in time, although its session was nearly expired.
@@ -98,13 +92,13 @@ def test_an_idle_session_is_used_again_and_its_leases_are_safe() -> None:
 @pytest.mark.shows("A11")
 def test_session_with_grant_in_flight_is_not_replaced() -> None:
     async def scenario(world: World) -> None:
-        await (await held(world, "job/1")).release()
+        await (await auto_extended(world, "job/1")).release()
         await world.advance(2.9)
         world.cluster.once(Op.ACQUIRE, Fate(late_s=0.2))
-        slow = asyncio.ensure_future(held(world, "job/2"))
+        slow = asyncio.ensure_future(auto_extended(world, "job/2"))
         # By this client's clock, the session has now expired.
         await world.advance(0.1)
-        leases = [await held(world, "job/3"), await slow]
+        leases = [await auto_extended(world, "job/3"), await slow]
         await world.advance(10)
         assert [lease.confidence for lease in leases] == ["held", "held"]
         for lease in leases:
@@ -116,12 +110,12 @@ def test_session_with_grant_in_flight_is_not_replaced() -> None:
 def test_expired_idle_sessions_are_forgotten() -> None:
     async def scenario(world: World) -> None:
         sessions = raft_of(world.coordinator).sessions
-        kept = await held(world, "kept", 2)
+        kept = await auto_extended(world, "kept", 2)
         for n in range(20):
-            await (await held(world, "job", 2.1 + n / 10)).release()
+            await (await auto_extended(world, "job", 2.1 + n / 10)).release()
         assert len(sessions.all()) == 21
         await world.advance(5)
-        await (await held(world, "job", 5)).release()
+        await (await auto_extended(world, "job", 5)).release()
         assert [session.lease_ms for session in sessions.all()] == [2000, 5000]
         assert await kept.release() is True
 
@@ -130,10 +124,10 @@ def test_expired_idle_sessions_are_forgotten() -> None:
 
 def test_an_expired_idle_session_is_replaced_silently() -> None:
     async def scenario(world: World) -> None:
-        first = await held(world, "job/1")
+        first = await auto_extended(world, "job/1")
         await first.release()
         world.cluster.once(Op.ACQUIRE, Fate(answer=[int(Status.SESSION_ENDED)]))
-        lease = await held(world, "job/2")
+        lease = await auto_extended(world, "job/2")
         assert len(world.cluster.of(Op.SESSION_OPEN)) == 2
         ids = [request.op[1] for request in world.cluster.of(Op.ACQUIRE)]
         assert ids[1] == ids[2]
@@ -159,7 +153,7 @@ def test_lease_from_earlier_session_is_abandoned(many: bool) -> None:
                 await world.aio.acquire_all(["job/1", "job/2"], lease_time=60, auto_extend=True, timeout=200) or ()
             )
         else:
-            leases.append(await held(world, "job/1", 60, timeout=200))
+            leases.append(await auto_extended(world, "job/1", 60, timeout=200))
         assert len(leases) == 1 + many
         assert len(world.cluster.of(Op.SESSION_OPEN)) == 2
         for moment in range(30):
@@ -178,7 +172,7 @@ def test_lease_from_earlier_session_is_abandoned(many: bool) -> None:
 @pytest.mark.shows("A4")
 def test_renewals_survive_an_election() -> None:
     async def scenario(world: World) -> None:
-        lease = await held(world, "job", 3)
+        lease = await auto_extended(world, "job", 3)
         for leader in ("n2:1", "n3:1", "n1:1"):
             await world.advance(2)
             world.cluster.up.update(world.cluster.addresses)
@@ -196,7 +190,7 @@ def test_renewals_survive_an_election() -> None:
 @pytest.mark.shows("A2")
 def test_a_long_outage_ends_the_lease_at_its_local_deadline() -> None:
     async def scenario(world: World) -> None:
-        lease = await held(world, "job", 3)
+        lease = await auto_extended(world, "job", 3)
         await world.advance(1.5)
         renewed = world.cluster.of(Op.SESSION_RENEW)[-1]
         for address in world.cluster.addresses:
@@ -220,8 +214,8 @@ def test_lost_lease_is_freed_although_session_continues() -> None:
         other = world.another()
         blocker = await other.aio.acquire("standby", lease_time=3600)
         assert blocker is not None
-        leases = [await held(world, name, 10) for name in ("job", "released")]
-        waiting = asyncio.ensure_future(held(world, "standby", 10, wait_time=3000))
+        leases = [await auto_extended(world, name, 10) for name in ("job", "released")]
+        waiting = asyncio.ensure_future(auto_extended(world, "standby", 10, wait_time=3000))
         await world.advance(1)
         world.stop_nodes()
         await world.advance(12)
@@ -254,7 +248,7 @@ def test_lost_lease_is_freed_although_session_continues() -> None:
 )
 def test_failed_renewal_is_retried_soon(fate: Fate) -> None:
     async def scenario(world: World) -> None:
-        lease = await held(world, "job", 3)
+        lease = await auto_extended(world, "job", 3)
         world.cluster.once(Op.SESSION_RENEW, fate)
         await world.until(lambda: len(world.cluster.of(Op.SESSION_RENEW)) >= 2)
         first, second = world.cluster.of(Op.SESSION_RENEW)[:2]
@@ -271,7 +265,7 @@ def test_failed_renewal_is_retried_soon(fate: Fate) -> None:
 @pytest.mark.shows("A5")
 def test_holders_are_notified_immediately_when_session_ends() -> None:
     async def scenario(world: World) -> None:
-        leases = [await held(world, f"job/{n}") for n in range(3)]
+        leases = [await auto_extended(world, f"job/{n}") for n in range(3)]
         world.cluster.once(Op.SESSION_RENEW, Fate(answer=[int(Status.SESSION_ENDED)]))
         await world.until(lambda: world.cluster.of(Op.SESSION_RENEW))
         await world.advance(0.005)
@@ -287,7 +281,7 @@ def test_holders_are_notified_immediately_when_session_ends() -> None:
 @pytest.mark.shows("A9")
 def test_overload_delays_acquisitions_but_not_renewals() -> None:
     async def scenario(world: World) -> None:
-        lease = await held(world, "job", 3)
+        lease = await auto_extended(world, "job", 3)
         world.cluster.always(Op.ACQUIRE, Fate(answer=[int(Status.OVERLOADED), "REQUESTS_QUEUED_MAX"]))
         crowd = [asyncio.ensure_future(world.aio.acquire(f"x/{n}", timeout=10)) for n in range(50)]
         await world.advance(9)
@@ -338,7 +332,7 @@ def test_every_caller_learns_that_the_session_cannot_be_opened() -> None:
     async def scenario(world: World) -> None:
         world.cluster.always(Op.SESSION_OPEN, Fate(answer=[int(Status.LIMIT), 2]))
         with pytest.raises(Exception, match="SESSIONS_MAX"):
-            await held(world, "job")
+            await auto_extended(world, "job")
         world.cluster.rules.clear()
         world.cluster.always(Op.SESSION_OPEN, LOST_REPLY)
         started = world.now
@@ -386,7 +380,7 @@ def test_renewals_are_sent_before_other_requests(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr("tenure.cluster.client.link.dispatcher.IN_FLIGHT_MAX", 5)
 
     async def scenario(world: World) -> None:
-        lease = await held(world, "job", 3)
+        lease = await auto_extended(world, "job", 3)
         world.cluster.always(Op.ACQUIRE, LOST_REPLY)
         crowd = [asyncio.ensure_future(world.aio.acquire(f"x/{n}", lease_time=1, timeout=8)) for n in range(50)]
         await world.advance(7)
@@ -403,7 +397,7 @@ def test_renewals_are_sent_before_other_requests(monkeypatch: pytest.MonkeyPatch
 def test_a_late_grant_is_renewed_in_time() -> None:
     async def scenario(world: World) -> None:
         world.cluster.once(Op.ACQUIRE, Fate(late_s=0.75))
-        lease = await held(world, "job", 1)
+        lease = await auto_extended(world, "job", 1)
         assert lease.remaining() < 0.3
         await world.advance(3)
         assert lease.confidence == "held"

@@ -11,8 +11,7 @@ from tenure.cluster.protocol.codes import Op
 from tenure.core.values import Extended
 from tenure.runtime.errors import LeaseLostError
 from tests.cluster.client.fake_cluster import Fate
-from tests.cluster.client.support import World, simulate
-from tests.cluster.client.test_renewal import held
+from tests.cluster.client.support import World, auto_extended, simulate
 
 pytestmark = pytest.mark.quick
 
@@ -20,7 +19,7 @@ pytestmark = pytest.mark.quick
 @pytest.mark.shows("I4")
 def test_renewal_does_not_shorten_manual_extension() -> None:
     async def scenario(world: World) -> None:
-        lease, beside = await held(world, "job"), await held(world, "beside")
+        lease, beside = await auto_extended(world, "job"), await auto_extended(world, "beside")
         assert isinstance(await lease.extend(60), Extended)
         before = world.now + lease.remaining()
         renewals = len(world.cluster.of(Op.SESSION_RENEW))
@@ -44,7 +43,7 @@ def test_renewal_does_not_shorten_manual_extension() -> None:
 @pytest.mark.shows("I5")
 def test_renewal_in_flight_does_not_extend_released_lease(late_s: float) -> None:
     async def scenario(world: World) -> None:
-        lease, beside = await held(world, "job"), await held(world, "beside")
+        lease, beside = await auto_extended(world, "job"), await auto_extended(world, "beside")
         world.cluster.once(Op.SESSION_RENEW, Fate(late_s=late_s))
         seen = len(world.cluster.of(Op.SESSION_RENEW))
         await world.until(lambda: len(world.cluster.of(Op.SESSION_RENEW)) > seen)
@@ -66,7 +65,7 @@ def test_renewal_in_flight_does_not_extend_released_lease(late_s: float) -> None
 @pytest.mark.shows("A10", "I8")
 def test_a_holder_without_dns_learns_of_the_loss_before_the_next_grant() -> None:
     async def scenario(world: World) -> None:
-        lease = await held(world, "job")
+        lease = await auto_extended(world, "job")
         ours = list(world.cluster.conns)
         other = world.another()
         waiting = asyncio.ensure_future(other.aio.acquire("job", wait_time=30))

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.cluster.client.support import World, simulate
-from tests.cluster.client.test_renewal import held
+from tests.cluster.client.support import World, auto_extended, simulate
 
 pytestmark = pytest.mark.quick
 
@@ -13,14 +12,14 @@ pytestmark = pytest.mark.quick
 @pytest.mark.shows("I8")
 def test_a_long_extension_does_not_delay_the_loss_of_other_leases() -> None:
     async def scenario(world: World) -> None:
-        long = await held(world, "long", 3)
+        long = await auto_extended(world, "long", 3)
         await long.extend(3600)
         world.stop_nodes()
         await world.advance(5)
         # Cluster time stops while there is no Raft leader, so the session survives.
         world.restart_nodes(frozen_s=5)
         await world.advance(2)
-        lease = await held(world, "job", 3)
+        lease = await auto_extended(world, "job", 3)
         notified: list[float] = []
         lease.lost.on_set(lambda: notified.append(world.now))
         world.stop_nodes()
@@ -39,7 +38,7 @@ def test_a_long_extension_does_not_delay_the_loss_of_other_leases() -> None:
 @pytest.mark.shows("A11")
 def test_leases_are_renewed_after_suspend() -> None:
     async def scenario(world: World) -> None:
-        lease = await held(world, "job", 60)
+        lease = await auto_extended(world, "job", 60)
         await world.advance(1)
         world.machine.jump(45)
         await world.advance(2)

@@ -11,8 +11,7 @@ from tenure._connect_raft import raft_of
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.runtime.errors import Indeterminate
 from tests.cluster.client.fake_cluster import LOST_REPLY, Fate, Request
-from tests.cluster.client.support import World, simulate
-from tests.cluster.client.test_renewal import held
+from tests.cluster.client.support import World, auto_extended, simulate
 
 pytestmark = pytest.mark.quick
 
@@ -24,7 +23,7 @@ def revoked_by(world: World, name: str, *, force: bool = False) -> None:
 @pytest.mark.parametrize("force", [False, True])
 def test_a_revoked_lease_is_lost_and_the_others_live_on(force: bool) -> None:
     async def scenario(world: World) -> None:
-        leases = [await held(world, f"job/{n}", 3) for n in range(3)]
+        leases = [await auto_extended(world, f"job/{n}", 3) for n in range(3)]
         revoked_by(world, "job/1", force=force)
         # No push message arrives, so only the revoked count in the next renewal reveals the revocation.
         await world.until(leases[1].lost.is_set, within_s=2)
@@ -43,7 +42,7 @@ def test_a_revoked_lease_is_lost_and_the_others_live_on(force: bool) -> None:
 
 def test_a_revocation_is_pushed() -> None:
     async def scenario(world: World) -> None:
-        lease = await held(world, "job", 60)
+        lease = await auto_extended(world, "job", 60)
         world.cluster.conns[0].send([0, [2, b"job", 0, lease.token + 1]])
         await world.advance(0.1)
         assert not lease.lost.is_set()
@@ -65,7 +64,7 @@ def test_a_renewal_does_not_extend_a_revoked_lease(fate: Fate, others_late_s: fl
     """The check of the revoked lease meets ``fate``, while the check of the session's other lease succeeds."""
 
     async def scenario(world: World) -> None:
-        lease, other = await held(world, "job", 3), await held(world, "other", 3)
+        lease, other = await auto_extended(world, "job", 3), await auto_extended(world, "other", 3)
         revoked_by(world, "job")
         end = world.now + world.cluster.table.rows(b"job", world.cluster.stamp())[0][4] / 1000
         others = iter([Fate(late_s=others_late_s)])
@@ -90,7 +89,7 @@ def test_a_renewal_does_not_extend_a_revoked_lease(fate: Fate, others_late_s: fl
 @pytest.mark.shows("I8")
 def test_a_lease_revoked_during_its_confirmation_is_lost() -> None:
     async def scenario(world: World) -> None:
-        other = await held(world, "other", 3)
+        other = await auto_extended(world, "other", 3)
         world.cluster.once(Op.ACQUIRE_ALL, Fate(late_s=0.7))
 
         def slow_check(request: Request) -> Fate | None:
@@ -118,10 +117,10 @@ def test_a_lease_revoked_during_its_confirmation_is_lost() -> None:
 @pytest.mark.shows("I8")
 def test_a_lease_revoked_before_its_grant_arrives_is_lost() -> None:
     async def scenario(world: World) -> None:
-        other = await held(world, "other", 3)
+        other = await auto_extended(world, "other", 3)
         await world.advance(0.8)
         world.cluster.once(Op.ACQUIRE, Fate(late_s=0.5))
-        asked = asyncio.ensure_future(held(world, "job", 3))
+        asked = asyncio.ensure_future(auto_extended(world, "job", 3))
         await world.until(lambda: world.cluster.table.rows(b"job", world.cluster.stamp()), within_s=1)
         revoked_by(world, "job")
         end = world.now + world.cluster.table.rows(b"job", world.cluster.stamp())[0][4] / 1000
@@ -141,7 +140,7 @@ def test_a_lease_revoked_before_its_grant_arrives_is_lost() -> None:
 @pytest.mark.shows("I8")
 def test_a_lease_that_may_be_revoked_is_not_handed_over_unchecked() -> None:
     async def scenario(world: World) -> None:
-        other = await held(world, "other", 3)
+        other = await auto_extended(world, "other", 3)
         await world.advance(0.8)
         world.cluster.once(Op.ACQUIRE, Fate(late_s=0.5))
         asked = asyncio.ensure_future(world.aio.acquire("job", lease_time=3, auto_extend=True, timeout=2.0))

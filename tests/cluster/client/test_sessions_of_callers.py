@@ -31,8 +31,7 @@ from tenure.core.api.lease import AsyncLease, Lease, begin_release
 from tenure.core.values import Extended, Outcome
 from tenure.runtime.errors import LossReason
 from tenure.runtime.waiters import ThreadWaiter
-from tests.cluster.client.support import World, simulate
-from tests.cluster.client.test_renewal import held
+from tests.cluster.client.support import World, auto_extended, simulate
 
 LEASE_S = 6
 # Long enough for a renewal and the checks that follow it.
@@ -160,11 +159,11 @@ def at_every_line(scenario: Callable[[ThreadSwitcher], Awaitable[None]]) -> None
 def test_session_changes_while_acquiring_thread_is_paused(meanwhile: str) -> None:
     async def scenario(turns: ThreadSwitcher) -> None:
         world, client = turns.world, turns.client
-        other = await held(world, "other", LEASE_S)
+        other = await auto_extended(world, "other", LEASE_S)
         if meanwhile == "session idle":
             # The session expires while the calling thread is paused, and another acquisition notices that.
             await other.release()
-            other = await held(world, "other", 10 * LEASE_S)
+            other = await auto_extended(world, "other", 10 * LEASE_S)
             await world.advance(LEASE_S - 1)
         request, waiter = turns.acquisition()
         with turns.caller(partial(client.dispatcher.start, request, waiter), turns.tracer(CLIENT, turns.to_loop)):
@@ -176,7 +175,7 @@ def test_session_changes_while_acquiring_thread_is_paused(meanwhile: str) -> Non
                 other._release_soon()
             await world.advance(PAUSE_S)
             if meanwhile == "session idle":
-                await (await held(world, "third", LEASE_S)).release()
+                await (await auto_extended(world, "third", LEASE_S)).release()
         await turns.check(waiter, MAY_END.get(meanwhile))
         assert meanwhile in MAY_END or not world.cluster.of(Op.ABANDON)
         await other.release()
@@ -187,7 +186,7 @@ def test_session_changes_while_acquiring_thread_is_paused(meanwhile: str) -> Non
 @pytest.mark.shows("I8")
 def test_revoked_grant_is_attached_during_renewal() -> None:
     async def scenario(turns: ThreadSwitcher) -> None:
-        other = await held(turns.world, "other", LEASE_S)
+        other = await auto_extended(turns.world, "other", LEASE_S)
         request, waiter = turns.acquisition()
         with turns.caller(partial(turns.acquire_up_to_the_grant, request, waiter), None):
             turns.revoke()
@@ -201,7 +200,7 @@ def test_revoked_grant_is_attached_during_renewal() -> None:
 def test_abandoned_grant_is_freed_after_long_outage() -> None:
     async def scenario(world: World) -> None:
         turns = ThreadSwitcher(world, 0)
-        leases = [await held(world, name, LEASE_S) for name in ("other", "revoked")]
+        leases = [await auto_extended(world, name, LEASE_S) for name in ("other", "revoked")]
         request, waiter = turns.acquisition()
         with turns.caller(partial(turns.acquire_up_to_the_grant, request, waiter), None):
             world.cluster.apply([int(Op.REVOKE), b"revoked", None, False])
@@ -219,7 +218,7 @@ def test_abandoned_grant_is_freed_after_long_outage() -> None:
 def test_an_extension_before_the_first_timers_does_not_delay_the_renewal() -> None:
     async def scenario(world: World) -> None:
         turns = ThreadSwitcher(world, 0)
-        await (await held(world, "other", LEASE_S)).release()
+        await (await auto_extended(world, "other", LEASE_S)).release()
         request, waiter = turns.acquisition()
         with turns.caller(partial(turns.client.dispatcher.start, request, waiter), None):
             assert isinstance(await AsyncLease(turns.client, waiter.take()[0]).extend(3 * LEASE_S), Extended)
@@ -234,7 +233,7 @@ def test_a_grant_that_the_io_thread_reads_for_the_caller_is_renewed() -> None:
 
     async def scenario(world: World) -> None:
         turns = ThreadSwitcher(world, 0)
-        await (await held(world, "other", LEASE_S)).release()
+        await (await auto_extended(world, "other", LEASE_S)).release()
         request, waiter = turns.acquisition()
         turns.client.dispatcher.start(request, waiter)
         assert request.state is RequestState.SENT_DIRECTLY
@@ -246,7 +245,7 @@ def test_a_grant_that_the_io_thread_reads_for_the_caller_is_renewed() -> None:
 def test_session_is_renewed_while_caller_waits() -> None:
     async def scenario(world: World) -> None:
         turns = ThreadSwitcher(world, 0)
-        await (await held(world, "other", LEASE_S)).release()
+        await (await auto_extended(world, "other", LEASE_S)).release()
         assert await world.aio.acquire("job", lease_time=1.5 * LEASE_S)
         request, waiter = turns.acquisition()
         with turns.caller(partial(turns.client.dispatcher.start, request, waiter), None):
@@ -260,10 +259,10 @@ def test_session_is_renewed_while_caller_waits() -> None:
 def test_a_release_stops_no_timer_that_a_newer_lease_needs() -> None:
     async def scenario(turns: ThreadSwitcher) -> None:
         world = turns.world
-        lease, released = await held(world, "job", LEASE_S), turns.acquisition()[1]
+        lease, released = await auto_extended(world, "job", LEASE_S), turns.acquisition()[1]
         release = partial(begin_release, turns.client, lease._state, Outcome.COMPLETED, released)
         with turns.caller(release, turns.tracer(CLIENT, turns.to_loop)):
-            other = await held(world, "other", LEASE_S)
+            other = await auto_extended(world, "other", LEASE_S)
         await world.advance(2 * LEASE_S)
         assert await other.release()
 
@@ -273,7 +272,7 @@ def test_a_release_stops_no_timer_that_a_newer_lease_needs() -> None:
 def test_release_during_timer_setup_leaks_no_timer() -> None:
     async def scenario(turns: ThreadSwitcher) -> None:
         world, client = turns.world, turns.client
-        await (await held(world, "other", LEASE_S)).release()
+        await (await auto_extended(world, "other", LEASE_S)).release()
         request, waiter = turns.acquisition()
         released = turns.acquisition()[1]
 

@@ -9,11 +9,10 @@ import pytest
 
 import tenure
 from tenure.cluster.platform.sockets import is_local, source_address
-from tenure.runtime.env import boot_clock
-from tests.cluster.faults.support_group import NODE_PORT, STEADY, NamespaceGroup, leads, status_of
+from tests.cluster.faults.support_failover import fail_over_behind_mapped_ports
+from tests.cluster.faults.support_group import STEADY, NamespaceGroup, leads, status_of
 from tests.cluster.faults.support_netns import NETWORK, inside, network
 from tests.support import eventually
-from tests.support.nodes import NodeProcess
 
 
 @pytest.mark.shows("E2", "E3", "A4", "H10")
@@ -49,42 +48,6 @@ def test_leader_link_goes_down_and_up_again(tmp_path: Path) -> None:
         assert lease.release()
 
 
-def fail_over_behind_mapped_ports(tmp_path: Path) -> list[float]:
-    """Kill the Raft leader twice, and return how long the client's next request took each time."""
-    took_s = []
-    with network(3) as net, inside(net.hub):
-        # The nodes know each other by addresses that clients cannot reach.
-        inner = [f"{address}:{NODE_PORT}" for address in net.map_ports()]
-        nodes = {}
-        for address, host in zip(inner, net.addresses, strict=True):
-            nodes[address] = node = NodeProcess(
-                address, inner, tmp_path, ("--insecure",), listen=f"0.0.0.0:{NODE_PORT}"
-            )
-            node.prefix = ["ip", "netns", "exec", net.machine(host)]
-            node.start()
-        try:
-            endpoints = [f"{host}:{NODE_PORT}" for host in net.addresses]
-            with tenure.connect(endpoints, timeout=20.0) as coordinator:
-                for _ in range(2):
-                    lease = coordinator.acquire("job")
-                    assert lease is not None
-                    old = nodes[str(coordinator.status().leader)]
-                    old.kill()
-                    killed_at = boot_clock()
-                    assert lease.release()
-                    took_s.append(boot_clock() - killed_at)
-                    old.start()
-                    eventually(
-                        lambda: coordinator.status().has_quorum and _all_connected(coordinator),
-                        30.0,
-                        "all nodes have rejoined",
-                    )
-        finally:
-            for node in nodes.values():
-                node.kill()
-    return took_s
-
-
 @pytest.mark.shows("H8")
 def test_client_finds_the_new_leader_behind_mapped_ports(tmp_path: Path) -> None:
     fail_over_behind_mapped_ports(tmp_path)
@@ -98,7 +61,3 @@ def test_local_addresses_are_recognized_although_any_address_can_be_bound() -> N
         hosts = [primary, secondary, "127.0.0.2", foreign, "0.0.0.0", "localhost"]
         assert list(filter(is_local, hosts)) == hosts[:3]
         assert (source_address(foreign), source_address("203.0.113.7")) == (primary, "")
-
-
-def _all_connected(coordinator: tenure.Coordinator) -> bool:
-    return all(member.connected for member in coordinator.members.list())

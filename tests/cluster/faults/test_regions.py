@@ -7,14 +7,11 @@ from pathlib import Path
 import pytest
 
 import tenure
-from tenure.cluster.config import ELECTIONS
 from tenure.runtime.env import boot_clock
 from tests.cluster.faults.support_group import LinkedGroup
+from tests.cluster.faults.support_regions import ONE_WAY_S, OPTIONS
 
-ONE_WAY_S = 0.05
 ROUNDS = 5
-# The election timeout that the documentation recommends for this setup.
-OPTIONS = ("--durability", "process", "--election-timeout", str(ELECTIONS["region"][0]))
 
 
 @pytest.mark.shows("E16", "A4")

@@ -22,8 +22,7 @@ from tenure.cluster.storage.damage import StorageDamaged
 from tenure.cluster.storage.replay import Segment, replay
 from tenure.runtime.errors import UsageError
 from tests.cluster.fuzz.fuzzer import Target
-from tests.cluster.storage.test_damage import segments_of, written
-from tests.cluster.storage.test_snapshots import decode
+from tests.cluster.storage.support import decode, segments_of, written
 from tests.ext.table.encoding import batch
 from tests.ext.table.random_scripts import BatchGenerator, TableComparison, run_script
 from tests.ext.wire.frames import EPOCH, request

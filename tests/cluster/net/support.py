@@ -10,8 +10,8 @@ from typing import Any
 
 from hypothesis import settings
 
-from tenure.cluster.net import NodeNetwork
-from tenure.cluster.net.handshake import NONCE_BYTES, DialerHandshake
+from tenure.cluster.net import NodeNetwork, open_client
+from tenure.cluster.net.handshake import NONCE_BYTES, AcceptorHandshake, DialerHandshake
 from tenure.cluster.net.secrets import Secret, Secrets
 from tenure.cluster.net.tls import Credentials
 from tenure.cluster.platform.env import RealEnv
@@ -29,6 +29,7 @@ POLL_S = 0.005
 quick = settings(max_examples=60)
 
 _started: list[Node] = []
+TIMEOUT_S = 30.0
 
 
 async def until(predicate: Callable[[], object], what: str, within_s: float = 30.0) -> None:
@@ -202,3 +203,36 @@ class Raw:
 
     def close(self) -> None:
         self.socket.close()
+
+
+async def opened(env: RealEnv, address: str, **more: object) -> tuple[Connection, list[bytes], list[str]]:
+    connection, _ = await open_client(env, Address.parse(address), client(**more), [SECRET], TIMEOUT_S)  # type: ignore[arg-type]
+    data: list[bytes] = []
+    ends: list[str] = []
+    connection.on_data = data.append
+    connection.on_closed = ends.append
+    return connection, data, ends
+
+
+def shake(one: DialerHandshake, two: AcceptorHandshake) -> list[bytes]:
+    """Exchange messages until the dialer is done, and return them in order. Exceptions propagate."""
+    carried = [one.start()]
+    while not one.done:
+        answer = two.receive(carried[-1])
+        assert answer is not None
+        carried.append(answer)
+        reply = one.receive(answer)
+        if reply is not None:
+            carried.append(reply)
+    return carried
+
+
+async def is_served(env: RealEnv, node: Node) -> bool:
+    """Check that a legitimate client can connect and have its data echoed."""
+    connection, data, _ = await opened(env, node.address)
+    connection.write(b"hello")
+    await until(lambda: data == [b"hello"], "an honest client is served")
+    ends = len(node.ends)
+    connection.close()
+    await until(lambda: len(node.ends) > ends, "the client has disconnected")
+    return True

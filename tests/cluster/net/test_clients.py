@@ -19,20 +19,9 @@ from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Connection, Hello
 from tenure.runtime.address import Address
 from tenure.runtime.errors import AuthenticationError, ProtocolError, UsageError
-from tests.cluster.net.support import SECRET, Node, Raw, addresses, client, mesh, run, until
+from tests.cluster.net.support import SECRET, TIMEOUT_S, Node, Raw, addresses, client, mesh, opened, run, until
 
 pytestmark = pytest.mark.quick
-
-TIMEOUT_S = 30.0
-
-
-async def opened(env: RealEnv, address: str, **more: object) -> tuple[Connection, list[bytes], list[str]]:
-    connection, _ = await open_client(env, Address.parse(address), client(**more), [SECRET], TIMEOUT_S)  # type: ignore[arg-type]
-    data: list[bytes] = []
-    ends: list[str] = []
-    connection.on_data = data.append
-    connection.on_closed = ends.append
-    return connection, data, ends
 
 
 @pytest.mark.parametrize("plain", [False, True], ids=["uvloop", "asyncio"])

@@ -26,7 +26,7 @@ from tenure.cluster.platform.ports import Hello, Welcome
 from tenure.cluster.protocol.codec import pack, unpack
 from tenure.cluster.protocol.limits import HANDSHAKE_MAX_BYTES, PROTOCOL_VERSION
 from tenure.runtime.errors import AuthenticationError, CoordinationError, ProtocolError, UsageError
-from tests.cluster.net.support import quick
+from tests.cluster.net.support import quick, shake
 
 pytestmark = pytest.mark.quick
 
@@ -53,19 +53,6 @@ def acceptor(
 ) -> AcceptorHandshake:
     welcome = Welcome(own.node_id, own.cluster_id, 7, "10.0.0.9:1")
     return AcceptorHandshake(own, Secrets.of(secret), nonce(number), lambda hello: refuse, lambda hello: welcome)
-
-
-def shake(one: DialerHandshake, two: AcceptorHandshake) -> list[bytes]:
-    """Exchange messages until the dialer is done, and return them in order. Exceptions propagate."""
-    carried = [one.start()]
-    while not one.done:
-        answer = two.receive(carried[-1])
-        assert answer is not None
-        carried.append(answer)
-        reply = one.receive(answer)
-        if reply is not None:
-            carried.append(reply)
-    return carried
 
 
 def refusals(one: DialerHandshake, two: AcceptorHandshake) -> tuple[Refused, Refused]:

@@ -13,8 +13,7 @@ from tenure.cluster.net.memory_budget import SMALL_BYTES, MemoryBudget
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Connection
 from tenure.runtime.address import Address
-from tests.cluster.net.support import SECRET, Raw, client, mesh, run, until
-from tests.cluster.net.test_pending_handshakes import is_served
+from tests.cluster.net.support import SECRET, Raw, client, is_served, mesh, run, until
 
 pytestmark = pytest.mark.quick
 

@@ -18,21 +18,9 @@ from tenure.cluster.protocol.codec import frame, pack, unpack
 from tenure.cluster.protocol.limits import HANDSHAKE_MAX_BYTES, PROTOCOL_VERSION
 from tenure.runtime.address import Address
 from tenure.runtime.logs import DISTINCT_MESSAGES_MAX, REPEAT_INTERVAL_S, LogThrottle
-from tests.cluster.net.support import Node, Raw, addresses, client, mesh, run, until
-from tests.cluster.net.test_clients import opened
+from tests.cluster.net.support import Node, Raw, addresses, client, is_served, mesh, opened, run, until
 
 pytestmark = pytest.mark.quick
-
-
-async def is_served(env: RealEnv, node: Node) -> bool:
-    """Check that a legitimate client can connect and have its data echoed."""
-    connection, data, _ = await opened(env, node.address)
-    connection.write(b"hello")
-    await until(lambda: data == [b"hello"], "an honest client is served")
-    ends = len(node.ends)
-    connection.close()
-    await until(lambda: len(node.ends) > ends, "the client has disconnected")
-    return True
 
 
 HOSTILE = {

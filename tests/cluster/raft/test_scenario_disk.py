@@ -16,8 +16,7 @@ from tenure.cluster.raft.formats import encode_snapshot
 from tenure.cluster.storage import StorageDamaged, storage
 from tenure.cluster.storage import meta as meta_file
 from tenure.cluster.storage.snapshots import Done, FileSnapshots, Snapshot
-from tests.cluster.raft.test_scenario_log import rules
-from tests.cluster.raft.test_scenario_snapshot import elect_and_check
+from tests.cluster.raft.support_scenarios import elect_and_check, rules
 from tests.simulation.raft.lab import World
 from tests.simulation.raft.variants import UNMODIFIED, Variant, commands, without
 

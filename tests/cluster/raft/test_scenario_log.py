@@ -11,6 +11,7 @@ import pytest
 from tenure.cluster.raft import config, leader
 from tenure.cluster.raft.leader import Replication
 from tenure.cluster.raft.messages import ACK, APPEND
+from tests.cluster.raft.support_scenarios import commit_and_check, rules
 from tests.simulation.raft.lab import World
 from tests.simulation.raft.variants import UNMODIFIED, Variant, broken, without
 
@@ -22,19 +23,6 @@ def small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     """Limit each append to two entries."""
     assert config.APPEND_MAX_ENTRIES > 2
     monkeypatch.setattr(leader, "APPEND_MAX_ENTRIES", 2)
-
-
-def commit_and_check(w: World, leader: str, *followers: str) -> list[tuple[str, str]]:
-    """Commit one more entry on the new leader, check its state, and return all violations."""
-    w.propose(leader, "zz")
-    w.heartbeat(leader, followers)
-    assert b"zz" in w.checker.acked or w.checker.violations, "the new leader commits nothing"
-    w.checker.check_kept(leader, w[leader].machine.commands)
-    return [(rule, what) for rule, what in w.checker.violations]
-
-
-def rules(violations: list[tuple[str, str]]) -> set[str]:
-    return {rule for rule, _ in violations}
 
 
 def s02_pipelined_replies(variant: Variant) -> list[tuple[str, str]]:

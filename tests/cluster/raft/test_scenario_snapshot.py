@@ -12,7 +12,7 @@ from tenure.cluster.raft.messages import PIECE, PIECE_ACK, decode
 from tenure.cluster.storage import StorageDamaged
 from tenure.cluster.storage import snapshots as snapshot_files
 from tenure.cluster.storage.journal import Journal
-from tests.cluster.raft.test_scenario_log import commit_and_check, rules
+from tests.cluster.raft.support_scenarios import elect_and_check, rules
 from tests.simulation.raft.lab import World
 from tests.simulation.raft.variants import UNMODIFIED, Variant, commands, without
 from tests.simulation.virtual.disk import Crash
@@ -23,16 +23,6 @@ pytestmark = [pytest.mark.quick, pytest.mark.usefixtures("both_paths")]
 @pytest.fixture
 def small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(snapshots, "PIECE_BYTES", 40)
-
-
-def elect_and_check(w: World, one: str, other: str) -> list[tuple[str, str]]:
-    """Elect whichever of the two remaining nodes can win, commit one more entry, and return all violations."""
-    try:
-        w.elect(one, other)
-    except AssertionError:
-        one, other = other, one
-        w.elect(one, other)
-    return commit_and_check(w, one, other)
 
 
 def s01_tail_under_a_snapshot(variant: Variant) -> World:

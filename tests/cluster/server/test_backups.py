@@ -26,7 +26,7 @@ from tenure.cluster.server.backups import Backups
 from tenure.core.limits import METADATA_MAX_BYTES
 from tenure.runtime.errors import Unavailable, UsageError
 from tenure.runtime.io_thread import IoThread
-from tests.cluster.server.test_cluster_id import restore
+from tests.cluster.server.support import restore
 from tests.support import eventually
 
 pytestmark = pytest.mark.quick

@@ -9,6 +9,7 @@ import pytest
 from tenure.cluster.local import LocalLog
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.server.server import Server
+from tests.cluster.server.support import restore
 
 pytestmark = pytest.mark.quick
 
@@ -21,12 +22,6 @@ class Recorded(LocalLog):
     def propose(self, command: bytes) -> int | None:
         self._commands.append(command)
         return super().propose(command)
-
-
-def restore(server: Server, state: bytes) -> None:
-    loader = server.loader(len(state))
-    loader.feed(state)
-    server.restore(loader)
 
 
 def server_of(env: RealEnv, commands: list[bytes], reported_ids: list[bytes]) -> Server:

@@ -10,7 +10,7 @@ from tenure.cluster.protocol.batches import batch_of
 from tenure.cluster.protocol.codec import pack
 from tenure.cluster.protocol.codes import Op
 from tenure.cluster.server.server import Server
-from tests.cluster.server.test_format_levels import Group, formed_group, table
+from tests.cluster.server.support_format_levels import Group, formed_group, table
 from tests.simulation.cluster.mutants.leases import epoch_entry_is_a_base
 
 pytestmark = pytest.mark.quick

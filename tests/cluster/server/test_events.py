@@ -18,9 +18,7 @@ from tenure.cluster.server import server as server_module
 from tenure.cluster.server.watches import watch_handler as watches_module
 from tenure.cluster.server.watches.events import BATCH_COST_BYTES, SCAN_MAX, EventHistory
 from tenure.cluster.server.watches.watch_handler import WatchHandler
-from tests.cluster.server.test_cluster_id import restore
-from tests.cluster.server.test_hostile_requests import RawClient, acquire
-from tests.cluster.server.test_retries import run_on_node, turns
+from tests.cluster.server.support import RawClient, acquire, restore, run_on_node, turns
 
 pytestmark = pytest.mark.quick
 

@@ -17,8 +17,7 @@ from tenure.cluster.server.handlers import change_group
 from tenure.cluster.server.validation import fault
 from tenure.core.limits import NODE_ID_MAX_BYTES
 from tenure.runtime.errors import CoordinationError, Unavailable, UsageError
-from tests.cluster.server.test_hostile_requests import RawClient
-from tests.cluster.server.test_retries import run_on_node
+from tests.cluster.server.support import RawClient, run_on_node
 
 pytestmark = pytest.mark.quick
 

@@ -8,7 +8,7 @@ import pytest
 
 from tenure.cluster.local import LocalNode
 from tenure.cluster.protocol.codes import Op, Status
-from tests.cluster.server.test_retries import NAME, Client, run_on_node, turns
+from tests.cluster.server.support import NAME, Client, run_on_node, turns
 
 pytestmark = pytest.mark.quick
 

@@ -10,8 +10,6 @@ from typing import Any
 import pytest
 
 from tenure.cluster.local import LocalNode
-from tenure.cluster.platform.ports import Connection, Hello
-from tenure.cluster.protocol.codec import frame, pack, unpack
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.protocol.limits import (
     CLIENTS_INPUT_MAX_BYTES,
@@ -21,67 +19,11 @@ from tenure.cluster.protocol.limits import (
 )
 from tenure.cluster.protocol.operations import ARGUMENTS, FIELDS
 from tenure.cluster.protocol.status import NodeStatus
-from tests.cluster.server.test_retries import run_on_node, turns
+from tests.cluster.server.support import RawClient, acquire, run_on_node, turns
 
 pytestmark = pytest.mark.quick
 
 U63, U64_MAX = 1 << 63, (1 << 64) - 1
-
-
-class RawClient:
-    """A raw client connection that can send arbitrary operations, including many in one write."""
-
-    def __init__(self) -> None:
-        self.connection: Connection
-        self.answers: dict[int, list[Any]] = {}
-        self.ended = ""
-        self._rid = 0
-        self._tail = b""
-
-    async def open(self, node: LocalNode, client: bytes, role: str = "client") -> RawClient:
-        self.connection, welcome = await node.open_client(Hello(role, "test:1", client))
-        self._epoch = welcome.epoch
-        self.connection.on_data = self._read
-        self.connection.on_closed = self._closed
-        return self
-
-    def send(self, *operations: list[Any]) -> list[int]:
-        """Send the operations in a single write, and return their request ids."""
-        first = self._rid + 1
-        self._rid += len(operations)
-        numbers = list(range(first, self._rid + 1))
-        frames = [frame(pack([rid, self._epoch, each])) for rid, each in zip(numbers, operations, strict=True)]
-        self.connection.write(b"".join(frames))
-        return numbers
-
-    async def ask(self, operation: list[Any]) -> list[Any]:
-        (rid,) = self.send(operation)
-        for _ in range(5000):
-            if rid in self.answers or self.ended:
-                break
-            await asyncio.sleep(0)
-        assert rid in self.answers, f"no answer to {operation}; the connection: {self.ended or 'open'}"
-        return self.answers[rid]
-
-    def _closed(self, reason: str) -> None:
-        self.ended = reason
-
-    def _read(self, data: bytes) -> None:
-        self._tail += data
-        start = 0
-        while len(self._tail) - start >= 4:
-            stop = start + 4 + int.from_bytes(self._tail[start : start + 4], "big")
-            if stop > len(self._tail):
-                break
-            message = unpack(self._tail[start + 4 : stop])
-            start = stop
-            if message[0]:
-                self.answers[message[0]] = message[1]
-        self._tail = self._tail[start:]
-
-
-def acquire(acq_id: bytes, *, max_leaders: int = 1, metadata: bytes = b"", name: bytes = b"job") -> list[Any]:
-    return [int(Op.ACQUIRE), acq_id, name, 60_000, max_leaders, 0, 0, b"test:1", metadata]
 
 
 def leases(after_slot: int = 0, limit: int = 1000) -> list[Any]:

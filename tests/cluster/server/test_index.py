@@ -25,9 +25,7 @@ from tenure.core.index import (
     Want,
 )
 from tests.cluster.client.support import World, simulate
-from tests.cluster.server.test_hostile_requests import RawClient
-from tests.cluster.server.test_records import BIG, committed
-from tests.cluster.server.test_retries import run_on_node
+from tests.cluster.server.support import BIG, RawClient, committed, run_on_node
 
 pytestmark = pytest.mark.quick
 

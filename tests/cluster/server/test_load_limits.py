@@ -15,8 +15,7 @@ from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.protocol.limits import BATCH_MAX_OPS
 from tenure.cluster.protocol.status import NodeStatus
 from tenure.cluster.server.waiting.wait_queues import QueuedAcquire
-from tests.cluster.server.test_hostile_requests import RawClient, acquire
-from tests.cluster.server.test_retries import hold_back, run_on_node, turns
+from tests.cluster.server.support import RawClient, acquire, hold_back, run_on_node, turns
 
 pytestmark = pytest.mark.quick
 

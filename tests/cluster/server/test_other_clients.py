@@ -16,7 +16,7 @@ from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.protocol.operations import ARGUMENTS, LOGGED
 from tenure.core.backend import Write
 from tenure.core.index import Position
-from tests.cluster.server.test_retries import NAME, Client, acquisition, run_on_node
+from tests.cluster.server.support import NAME, Client, acquisition, run_on_node
 
 pytestmark = [pytest.mark.quick, pytest.mark.shows("J6")]
 

@@ -12,12 +12,9 @@ from tenure.cluster.protocol.limits import (
     RECORD_WRITES_QUEUED_MAX_BYTES,
 )
 from tenure.core.limits import RECORD_VALUE_MAX_BYTES
-from tests.cluster.server.test_hostile_requests import RawClient, acquire
-from tests.cluster.server.test_retries import run_on_node, turns
+from tests.cluster.server.support import BIG, RawClient, acquire, committed, run_on_node, turns
 
 pytestmark = pytest.mark.quick
-
-BIG = b"v" * RECORD_VALUE_MAX_BYTES
 
 
 def put(write: int, value: bytes, key: bytes = b"key") -> list[object]:
@@ -26,11 +23,6 @@ def put(write: int, value: bytes, key: bytes = b"key") -> list[object]:
 
 def get(key: bytes = b"key") -> list[object]:
     return [int(Op.RECORD_GET), key]
-
-
-def committed(node: LocalNode) -> int:
-    index: int = node.log.status().commit_index
-    return index
 
 
 def test_read_returns_record_and_latest_token() -> None:

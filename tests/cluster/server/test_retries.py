@@ -3,103 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
-from typing import Any
 
 import pytest
 
 from tenure.cluster.local import LocalNode
-from tenure.cluster.platform.env import RealEnv
-from tenure.cluster.platform.ports import Hello
-from tenure.cluster.protocol.codec import frame, pack, unpack
 from tenure.cluster.protocol.codes import Op, Status
-from tests.simulation.virtual.loop import VirtualLoop
+from tests.cluster.server.support import NAME, Client, acquisition, hold_back, run_on_node, turns
 
 pytestmark = pytest.mark.quick
-
-NAME = b"job"
-
-
-class Client:
-    """A connection to the node that records the replies it receives."""
-
-    def __init__(self, node: LocalNode, client_id: bytes, role: str = "client") -> None:
-        self._node = node
-        self._hello = Hello(role, "test:1", client_id)
-        self._tail = b""
-        self._rid = 0
-        self._epoch = 0
-        self.replies: dict[int, list[Any]] = {}
-        self.heard: dict[int, list[int]] = {}
-
-    async def open(self) -> Client:
-        self._connection, welcome = await self._node.open_client(self._hello)
-        self._epoch = welcome.epoch
-        self._connection.on_data = self._read
-        self._connection.on_closed = lambda reason: None
-        return self
-
-    def wait(self, acq_id: bytes, wait_ms: int = 60_000) -> int:
-        """Send a request that waits for the lease, and return its request id."""
-        return self.ask([int(Op.WAIT), wait_ms, acquisition(acq_id)])
-
-    def acquire(self, acq_id: bytes) -> int:
-        return self.ask(acquisition(acq_id))
-
-    def close(self) -> None:
-        self._connection.close("closed by the test")
-
-    def ask(self, operation: list[Any]) -> int:
-        self._rid += 1
-        self._connection.write(frame(pack([self._rid, self._epoch, operation])))
-        return self._rid
-
-    async def answer(self, rid: int) -> list[Any]:
-        for _ in range(1000):
-            if rid in self.replies:
-                return self.replies[rid]
-            await asyncio.sleep(0)
-        raise AssertionError(f"no answer to {rid}: {self.replies}")
-
-    def _read(self, data: bytes) -> None:
-        self._tail += data
-        while len(self._tail) >= 4:
-            size = int.from_bytes(self._tail[:4], "big")
-            if len(self._tail) < 4 + size:
-                return
-            message = unpack(self._tail[4 : 4 + size])
-            self._tail = self._tail[4 + size :]
-            if message[0]:
-                self.replies[message[0]] = message[1]
-                self.heard[message[0]] = message[2:]
-
-
-def acquisition(acq_id: bytes, name: bytes = NAME) -> list[Any]:
-    return [int(Op.ACQUIRE), acq_id, name, 60_000, 1, 0, 0, b"test:1", b""]
-
-
-def run_on_node(
-    scenario: Callable[[LocalNode], Coroutine[Any, Any, None]], busy_s: Callable[[], float] = lambda: 0.0
-) -> None:
-    """Run the scenario in virtual time, which passes while it sleeps. ``busy_s`` adds the time spent computing."""
-    loop = VirtualLoop()
-
-    async def main() -> None:
-        env = RealEnv(loop)
-        env.clock = lambda: 1000.0 + loop.time() + busy_s()
-        node = LocalNode(env)
-        try:
-            await turns()
-            assert node.server.batcher.serving
-            await scenario(node)
-        finally:
-            node.close()
-            env.close()
-
-    try:
-        loop.run_until_complete(main())
-    finally:
-        loop.close()
 
 
 @pytest.mark.shows("I5")
@@ -118,24 +29,6 @@ def test_retry_by_holder_skips_wait_queue() -> None:
         assert waiting not in other.replies
 
     run_on_node(scenario)
-
-
-def hold_back(node: LocalNode, monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
-    """Hold back all proposals, and return a function that commits the pending ones."""
-    pending: list[tuple[int, bytes]] = []
-
-    def propose(command: bytes) -> int:
-        node.log._index += 1
-        pending.append((node.log._index, command))
-        return node.log._index
-
-    def commit() -> None:
-        taken, pending[:] = pending[:], []
-        for index, command in taken:
-            node.server.apply(index, node.log.term, command)
-
-    monkeypatch.setattr(node.log, "propose", propose)
-    return commit
 
 
 @pytest.mark.parametrize("first_waits", [True, False])
@@ -341,9 +234,3 @@ def test_rejection_is_immediate_when_nothing_is_in_flight(monkeypatch: pytest.Mo
         assert (await late.answer(late.acquire(b"l" * 16)))[0] == Status.HELD
 
     run_on_node(scenario)
-
-
-async def turns() -> None:
-    """Run the event loop for enough iterations to process the pending callbacks."""
-    for _ in range(20):
-        await asyncio.sleep(0)

@@ -18,7 +18,7 @@ from tenure.cluster.protocol.limits import WALL_MAX_MS
 from tenure.cluster.replica.node import Node
 from tenure.runtime.address import Address
 from tenure.runtime.errors import CoordinationError
-from tests.cluster.server.test_format_levels import Bound
+from tests.cluster.server.support_format_levels import Bound
 from tests.simulation.raft.lab import LabNode, World
 
 pytestmark = pytest.mark.quick

@@ -15,7 +15,7 @@ import pytest
 
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.storage import StorageDamaged, disk_thread, open_storage
-from tests.cluster.storage.test_sync import new_storage
+from tests.cluster.storage.support import new_storage
 from tests.simulation.virtual.disk import Crash, SimDisk
 from tests.simulation.virtual.stepped import SteppedEnv
 

@@ -8,40 +8,15 @@ import zlib
 
 import pytest
 
-from tenure.cluster.storage import Entry, StorageDamaged, open_storage
+from tenure.cluster.storage import StorageDamaged, open_storage
 from tenure.cluster.storage import journal_format as r
-from tenure.cluster.storage.replay import Log, Segment, replay, without_unused
+from tenure.cluster.storage.replay import Log, Segment, replay
 from tenure.cluster.storage.segments import segment_name
+from tests.cluster.storage.support import SEGMENT_BYTES, segments_of, written
 from tests.simulation.virtual.disk import SimDisk
 from tests.simulation.virtual.stepped import SteppedEnv
 
 pytestmark = pytest.mark.quick
-
-SEGMENT_BYTES = 512
-
-
-def written(groups: int, *, close: bool = False) -> tuple[SimDisk, list[list[Entry]]]:
-    """Write a journal in synced groups of two or three entries, and return the disk and the log after each group."""
-    rng = random.Random(groups)
-    drive = SimDisk(rng)
-    env = SteppedEnv(drive, rng)
-    storage = open_storage(env.port, "data", "fsync", segment_bytes=SEGMENT_BYTES)
-    storage.meta.save(term=1)
-    held: list[list[Entry]] = [[]]
-    for group in range(groups):
-        for _ in range(2 + group % 2):
-            storage.journal.add(rng.randbytes(rng.choice((0, 5, 60))), len(storage.journal) + 1, 1)
-        storage.journal.sync(lambda: held.append(storage.journal[:]))
-        env.run()
-    if close:
-        storage.close()
-    else:
-        drive.crash_process()
-    return drive, held
-
-
-def segments_of(drive: SimDisk) -> list[Segment]:
-    return without_unused([Segment(name, data) for name, data in drive.files().items() if name.startswith("journal-")])
 
 
 def records_of(segments: list[Segment]) -> list[tuple[int, int, int]]:

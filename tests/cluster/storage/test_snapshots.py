@@ -11,8 +11,9 @@ import zlib
 import pytest
 
 from tenure.cluster.storage import StorageDamaged, open_storage
-from tenure.cluster.storage.snapshots import BLOCK_BYTES, SnapshotFile, snapshot_name
+from tenure.cluster.storage.snapshots import BLOCK_BYTES, snapshot_name
 from tests.cluster.storage.random_history import Snap
+from tests.cluster.storage.support import decode
 from tests.simulation.virtual.disk import SimDisk
 from tests.simulation.virtual.stepped import SteppedEnv
 
@@ -34,12 +35,6 @@ def saved(*snapshots: Snap) -> SimDisk:
     assert done == [None] * len(snapshots)
     storage.close()
     return drive
-
-
-def decode(name: str, data: bytes) -> Snap:
-    drive = SimDisk()
-    drive.set_file(name, data)
-    return SnapshotFile(drive.mount(), name).read()
 
 
 def snapshot_files(drive: SimDisk) -> list[str]:

@@ -7,19 +7,14 @@ import random
 
 import pytest
 
-from tenure.cluster.storage import Durability, Storage, StorageDamaged, open_storage
+from tenure.cluster.storage import Durability, StorageDamaged, open_storage
 from tenure.cluster.storage.journal_format import Header
 from tenure.cluster.storage.segments import SEGMENTS_AHEAD
+from tests.cluster.storage.support import new_storage
 from tests.simulation.virtual.disk import SimDisk
 from tests.simulation.virtual.stepped import START_S, SteppedEnv
 
 pytestmark = pytest.mark.quick
-
-
-def new_storage(durability: Durability = "fsync", segment_bytes: int = 4096) -> tuple[SimDisk, SteppedEnv, Storage]:
-    drive = SimDisk(random.Random(1))
-    env = SteppedEnv(drive, random.Random(1))
-    return drive, env, open_storage(env.port, "data", durability, segment_bytes=segment_bytes)
 
 
 def calls_of(drive: SimDisk, since: int) -> list[str]:

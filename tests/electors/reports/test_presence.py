@@ -16,9 +16,8 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure.core.limits import ELECTION_RECORDS, RECORD_VALUE_MAX_BYTES
+from tenure.core.limits import RECORD_VALUE_MAX_BYTES
 from tenure.core.values import Outcome, Record
-from tenure.electors.leadership.backoff import LONGEST_S
 from tenure.electors.reports import records as reports
 from tenure.electors.reports import reporter
 from tenure.electors.reports.status import ElectionRefused, forget_election, read_elections, request_step_down
@@ -26,6 +25,11 @@ from tenure.runtime.errors import Unavailable, UsageError
 from tenure.runtime.steps import without_loop
 from tenure.strategic import RankedStrategy
 from tenure.testing import FakeCoordinator, eventually
+from tests.electors.reports.support import (
+    check_storage_with_many_names,
+    check_storage_with_short_lived_processes,
+    stored,
+)
 from tests.electors.support_presence import WITHIN_S, Fleet, elections
 from tests.electors.support_presence import fleet as fleet
 
@@ -42,10 +46,6 @@ def count_calls(coordinator: tenure.Coordinator) -> Counter[str]:
     for name in CALLS:
         setattr(backend, name, functools.partial(counted, name, getattr(backend, name)))
     return counts
-
-
-def stored(coordinator: tenure.Coordinator) -> list[int]:
-    return [len(record.value) for _, record in coordinator.records.list(ELECTION_RECORDS)]
 
 
 @pytest.mark.quick
@@ -138,40 +138,14 @@ def test_run_if_leader_makes_two_requests_and_its_names_are_published_at_a_limit
 
 @pytest.mark.parametrize("names", [1000])
 def test_many_names_leave_a_bounded_amount_of_data_and_keep_a_rare_name(fleet: Fleet, names: int) -> None:
-    process = fleet.process("web")
-    elector = tenure.LeaderElector(process)
-    elector.run_if_leader("nightly-report", int)
-    for number in range(names):
-        elector.run_if_leader(f"order-{number}", int)
-        if number % 1000 == 0:
-            fleet.advance(reporter.ELECTOR_DELAY_S)
-    assert len(reporter._writer_of(process._backend).uses) <= 2 * reports.ELECTOR_NAMES_KEPT
-    fleet.close(process)
-    found = elections(fleet.observer)
-    assert len(found) == reports.ELECTOR_NAMES_KEPT
-    assert "nightly-report" in found
-    assert sum(stored(fleet.observer)) < 4096
+    check_storage_with_many_names(fleet, names)
 
 
 @pytest.mark.parametrize("processes", [60])
 def test_short_lived_processes_leave_a_bounded_amount_of_data_and_the_lasting_rows(
     fleet: Fleet, processes: int
 ) -> None:
-    fleet.stop(fleet.latch("first", "retired"))
-    for number in range(processes):
-        if number % 3:
-            (fleet.stop if number % 3 == 1 else fleet.kill)(fleet.latch(f"web-{number}"))
-        else:
-            cron = fleet.process(f"cron-{number}")
-            tenure.LeaderElector(cron).run_if_leader("report", int)
-            fleet.close(cron)
-        fleet.advance(4)
-        assert len(sizes := stored(fleet.observer)) <= 6
-        # One crash in every 12 seconds is remembered, in about 42 bytes, until it is ``LONGEST_S`` old.
-        assert sum(sizes) < 2048 + 42 * min(number / 3, LONGEST_S / 12)
-    found = elections(fleet.observer)
-    assert sorted(found) == ["consumer", "report", "retired"]
-    assert found["retired"].state == "stopped"
+    check_storage_with_short_lived_processes(fleet, processes)
 
 
 def test_a_thousand_latches_are_one_record_one_watcher_and_a_few_listings(fleet: Fleet) -> None:

@@ -110,3 +110,21 @@ class TableClient:
 
     def kinds(self) -> list[int]:
         return [event[0] for event in self.events]
+
+
+def put(
+    key: bytes,
+    value: bytes,
+    write: int,
+    *,
+    by: tuple[bytes, int] = (b"", 0),
+    expected: int | None = None,
+    known: int | None = None,
+) -> list[Any]:
+    return [14, ident(write), key, value, *by, expected, known]
+
+
+def delete(
+    key: bytes, write: int, *, by: tuple[bytes, int] = (b"", 0), expected: int | None = None, known: int | None = None
+) -> list[Any]:
+    return [15, ident(write), key, *by, expected, known]

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import time
-import timeit
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -12,8 +9,8 @@ import pytest
 from tenure.cluster._table import LeaseTable
 from tenure.core.limits import MAX_LEADERS_MAX, METADATA_MAX_BYTES, NAME_MAX_BYTES
 from tests.ext.table.encoding import At, batch, decode_all, pack
+from tests.ext.table.support_costs import fresh, ms_of
 from tests.ext.table.table_client import (
-    EPOCH,
     EXPIRED,
     GRANTED,
     OK,
@@ -27,17 +24,6 @@ from tests.ext.table.table_client import (
 )
 
 pytestmark = pytest.mark.quick
-
-
-def fresh(**limits: int) -> LeaseTable:
-    table = LeaseTable(**limits)
-    table.apply(batch([EPOCH], 0, 1))
-    return table
-
-
-def ms_of(act: Callable[[], object]) -> float:
-    """Return the CPU time of this thread alone. ``timeit`` also keeps garbage collections out of it."""
-    return 1000 * timeit.timeit(act, timer=time.thread_time, number=1)
 
 
 def claim(name: bytes, by: int, lease_ms: int) -> list[Any]:

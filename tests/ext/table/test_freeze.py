@@ -19,8 +19,7 @@ from tenure.cluster._table import FrozenTable, LeaseTable
 from tests.ext.table.encoding import At, batch, decode, pack
 from tests.ext.table.model import Model
 from tests.ext.table.random_scripts import BatchGenerator, TableComparison, run_script
-from tests.ext.table.table_client import EPOCH, acquire, release
-from tests.ext.table.test_records import delete, put
+from tests.ext.table.table_client import EPOCH, acquire, delete, put, release
 
 pytestmark = pytest.mark.quick
 

@@ -13,9 +13,8 @@ from tenure.cluster._table import LeaseTable
 from tenure.cluster.protocol.limits import POSITION_BYTES
 from tenure.core.index import NUMBER_MAX
 from tests.ext.table.encoding import At, batch, decode
-from tests.ext.table.table_client import LIMIT, OK, TableClient, ident
-from tests.ext.table.test_costs import fresh, ms_of
-from tests.ext.table.test_records import delete, put
+from tests.ext.table.support_costs import fresh, ms_of
+from tests.ext.table.table_client import LIMIT, OK, TableClient, delete, ident, put
 
 pytestmark = pytest.mark.quick
 

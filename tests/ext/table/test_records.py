@@ -20,7 +20,9 @@ from tests.ext.table.table_client import (
     TableClient,
     acquire,
     check,
+    delete,
     ident,
+    put,
     release,
     revoke,
 )
@@ -28,24 +30,6 @@ from tests.ext.table.table_client import (
 pytestmark = pytest.mark.quick
 
 FENCED, VERSION_DIFFERS, FORGOTTEN = 9, 10, 11
-
-
-def put(
-    key: bytes,
-    value: bytes,
-    write: int,
-    *,
-    by: tuple[bytes, int] = (b"", 0),
-    expected: int | None = None,
-    known: int | None = None,
-) -> list[Any]:
-    return [14, ident(write), key, value, *by, expected, known]
-
-
-def delete(
-    key: bytes, write: int, *, by: tuple[bytes, int] = (b"", 0), expected: int | None = None, known: int | None = None
-) -> list[Any]:
-    return [15, ident(write), key, *by, expected, known]
 
 
 def test_record_is_written_read_and_deleted(client: TableClient) -> None:

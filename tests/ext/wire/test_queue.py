@@ -7,23 +7,13 @@ import struct
 import msgpack
 import pytest
 
-from tenure.cluster._wire import Batch, FrameReader, RequestQueue
-from tenure.cluster.protocol.limits import FRAME_MAX_BYTES
+from tenure.cluster._wire import Batch, RequestQueue
 from tests.ext.wire.frames import EPOCH, ID, acquire, payload, release, renew, request
+from tests.ext.wire.support import new_queue, reader_of
 
 pytestmark = pytest.mark.quick
 
 SLOW = msgpack.packb([2, ID, [b"a", b"b"]])
-
-
-def new_queue(max_ops: int = 100, max_bytes: int = 1 << 20, queue_max: int = 1000) -> RequestQueue:
-    queue = RequestQueue(1, max_ops, max_bytes, queue_max)
-    queue.epoch = EPOCH
-    return queue
-
-
-def reader_of(queue: RequestQueue, conn_id: int = 1) -> FrameReader:
-    return FrameReader(queue, conn_id, FRAME_MAX_BYTES)
 
 
 def seal(queue: RequestQueue, stamp_ms: int = 0) -> Batch:

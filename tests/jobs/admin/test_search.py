@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-from dataclasses import replace
 from datetime import date
 from decimal import Decimal
 from typing import Any
@@ -16,9 +15,8 @@ from tenure.jobs.admin import search
 from tenure.jobs.storage import JobStorage
 from tenure.runtime.steps import without_loop
 from tenure.testing import FakeCoordinator
-from tests.jobs.support_jobs import QUICK, stored, sweep_now
-from tests.stores.support_servers import Postgres
-from tests.support import eventually
+from tests.jobs.admin.support import check_rows_read_to_find_a_run
+from tests.jobs.support_jobs import QUICK, sweep_now
 
 
 def ids(coordinator: tenure.Coordinator, name: str | None = "job", **filters: Any) -> list[str]:
@@ -161,47 +159,6 @@ def test_long_ids_are_matched_exactly_or_reported_as_uncertain(
     assert [run.id for run in found] == [prefix + "f" * 200, prefix + "r"]
 
 
-COPY = """
-INSERT INTO tenure.tenure_documents (namespace, key, version, token, value, queue, queue_time, level)
-SELECT namespace, replace(key, 'seed', 'order-' || n), version, token, value, queue, queue_time + n, level
-FROM tenure.tenure_documents, generate_series(1, %s) n WHERE key LIKE '%%job/run/job/seed'
-"""
-OTHERS = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()"
-ROWS_READ = """
-SELECT seq_tup_read + (SELECT sum(idx_tup_read) FROM pg_stat_user_indexes WHERE relname = 'tenure_documents')
-FROM pg_stat_user_tables WHERE relname = 'tenure_documents'
-"""
-
-
 @pytest.mark.parametrize("count", [30_000])
 def test_finding_a_run_on_postgresql_reads_a_bounded_number_of_rows(count: int) -> None:
-    def rows_read() -> int:
-        # A session reports its statistics before it disappears from the list.
-        eventually(lambda: not server.execute(OTHERS), 60)
-        return int(server.execute(ROWS_READ)[0][0])
-
-    server = Postgres()
-    with server.running():
-        url = f"{server.url}?grace=0"
-        with tenure.connect(url) as coordinator:
-            job = tenure.job(coordinator, "job")(print)
-            job.run("seed")
-            # A run of which only the outcome is stored takes its id from its key, so it can be copied.
-            storage = JobStorage(coordinator)
-            without_loop(storage.save(replace(stored(coordinator, "seed"), outcome_only=True)))
-        server.execute(COPY, [count])
-        server.execute("ANALYZE tenure.tenure_documents")
-        searches: list[tuple[Any, int]] = [
-            (lambda jobs: jobs.run("job", "order-29999").state == "done", 50),
-            (lambda jobs: jobs.find("job", prefix="order-29999").runs[0].id == "order-29999", 100),
-            (lambda jobs: not jobs.find("job", prefix="order-").complete, 4 * search.SCAN_MAX),
-            (lambda jobs: len(jobs.find("job", after=jobs.find("job").next).runs) == search.PAGE_SIZE, 500),
-            (lambda jobs: jobs.find("job", state="cancelled").next, 2 * search.SCAN_MAX),
-        ]
-        totals = [rows_read()]
-        for finds, _ in searches:
-            with tenure.connect(url) as coordinator:
-                assert finds(coordinator.jobs)
-            totals.append(rows_read())
-    costs = [after - before for before, after in itertools.pairwise(totals)]
-    assert all(0 < cost <= limit for cost, (_, limit) in zip(costs, searches, strict=True)), costs
+    check_rows_read_to_find_a_run(count)

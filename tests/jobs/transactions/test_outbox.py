@@ -21,18 +21,17 @@ from tenure.jobs.storage import JobStorage
 from tenure.jobs.storage.access import BackendAccess
 from tenure.jobs.transactions import outbox
 from tenure.jobs.worker import dispatcher
-from tenure.runtime.steps import without_loop
 from tenure.stores.backend import outbox_access
 from tenure.stores.runner import StoreLoop
 from tenure.testing import FakeCoordinator, JobDriver, eventually
 from tests.jobs.support_jobs import DAY, Killed, before_write, kill, states, stored
 from tests.jobs.support_transactions import POSTGRESQL, Shop, awaited
-from tests.jobs.transactions.test_transactions import PATIENCE_S, crediting, kinds
-from tests.jobs.transactions.test_transactions import fake as fake
-from tests.jobs.transactions.test_transactions import kind as kind
-from tests.jobs.transactions.test_transactions import server as server
-from tests.jobs.transactions.test_transactions import shop as shop
-from tests.jobs.transactions.test_transactions import store as store
+from tests.jobs.transactions.support import PATIENCE_S, crediting, kinds, move
+from tests.jobs.transactions.support import fake as fake
+from tests.jobs.transactions.support import kind as kind
+from tests.jobs.transactions.support import server as server
+from tests.jobs.transactions.support import shop as shop
+from tests.jobs.transactions.support import store as store
 from tests.support.losses import open_incident
 
 
@@ -44,10 +43,6 @@ def submit(shop: Shop, job: Any, id: str, method: str = "commit", **options: Any
             await shop.end(db, method)
 
     shop.do(place_order())
-
-
-def move(store: tenure.Coordinator) -> None:
-    without_loop(outbox.OutboxMover(JobStorage(store)).drain())
 
 
 @kinds(*POSTGRESQL)

@@ -6,7 +6,7 @@ import contextlib
 import itertools
 import re
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
@@ -23,63 +23,15 @@ from tenure.runtime.steps import without_loop
 from tenure.testing import Crash, FakeCoordinator, JobDriver, every_crash
 from tests.jobs.support_jobs import QUICK, Killed, at_each_step, crash, kill, stored
 from tests.jobs.support_transactions import POSTGRESQL, SQLITE, Shop, awaited
+from tests.jobs.transactions.support import PATIENCE_S, crediting, kinds
+from tests.jobs.transactions.support import fake as fake
+from tests.jobs.transactions.support import kind as kind
+from tests.jobs.transactions.support import server as server
+from tests.jobs.transactions.support import shop as shop
+from tests.jobs.transactions.support import store as store
 from tests.support.losses import declare_restore
-from tests.support.postgres import running_postgres
-
-PATIENCE_S = 60.0
-
-
-def kinds(*names: str) -> pytest.MarkDecorator:
-    marked = [pytest.param(name, marks=[pytest.mark.quick] if name == "sqlite" else []) for name in names]
-    return pytest.mark.parametrize("kind", marked)
-
 
 every_kind = kinds(*POSTGRESQL, *SQLITE)
-
-
-@pytest.fixture(scope="module")
-def server() -> Iterator[Callable[[], str]]:
-    """Provide a function that returns a PostgreSQL server's address, and starts the server on first use."""
-    with contextlib.ExitStack() as stack:
-        started: list[str] = []
-
-        def address() -> str:
-            started[:] = started or [stack.enter_context(running_postgres())]
-            return started[0]
-
-        yield address
-
-
-@pytest.fixture
-def kind() -> str:
-    return "psycopg"
-
-
-@pytest.fixture
-def shop(kind: str, server: Callable[[], str], tmp_path: Path) -> Iterator[Shop]:
-    with contextlib.closing(Shop(kind, server, tmp_path)) as opened:
-        yield opened
-
-
-@pytest.fixture
-def fake() -> Iterator[FakeCoordinator]:
-    with FakeCoordinator() as coordinator:
-        yield coordinator
-
-
-@pytest.fixture
-def store(shop: Shop) -> Iterator[tenure.Coordinator]:
-    """Provide a coordinator that uses the application's database as its store."""
-    with tenure.connect(f"{shop.url}&grace=0", timeout=PATIENCE_S) as coordinator:
-        yield coordinator
-
-
-def crediting(shop: Shop, coordinator: tenure.Coordinator, results: list[Any] | None = None, **options: Any) -> Any:
-    async def function(run: Any, db: Any) -> None:
-        result = await shop.step(run, lambda: shop.credit(db, run.id), connection=db)
-        (results if results is not None else []).append(result)
-
-    return shop.job(coordinator, function, **QUICK | options)
 
 
 def run_once(job: Any, id: str = "a") -> Any:

@@ -9,23 +9,25 @@ import pytest
 
 from tenure.testing import NodeGroup
 from tests.support.seeds import first_seed
-from tests.system import harm, healthy, preferred, soak, test_unattended, test_year
+from tests.system import harm, healthy, preferred, soak
+from tests.system.unattended.support import passes as unattended_passes
+from tests.system.year.support import passes as year_passes
 
 
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("store", ["postgresql", "raft", "redis"])
 def test_jobs_need_no_operator_in_the_full_run(store: str) -> None:
-    test_unattended.passes(store)
+    unattended_passes(store)
 
 
 @pytest.mark.timeout(1800)
 def test_group_needs_no_operator_in_the_whole_year(tmp_path: Path) -> None:
-    test_year.passes("tests.system.year", tmp_path)
+    year_passes("tests.system.year", tmp_path)
 
 
 @pytest.mark.timeout(1800)
 def test_twelve_replicas_form_one_group_thirty_times_in_a_row(tmp_path: Path) -> None:
-    test_year.passes("tests.system.year.forming", tmp_path, "--rounds=30")
+    year_passes("tests.system.year.forming", tmp_path, "--rounds=30")
 
 
 @pytest.mark.timeout(1800)

@@ -16,9 +16,9 @@ from tenure.cluster.client.renewal import RENEW_SPREAD, RenewSessionRequest
 from tenure.core.lease_state import RENEW_AT
 from tenure.runtime.env import boot_clock
 from tests.cluster.net.proc_counters import cpu_times_of
-from tests.cluster.test_many_leases import acquire_many
-from tests.simulation.cluster import test_bounded_growth
-from tests.simulation.group import test_cost
+from tests.cluster.support_many_leases import acquire_many
+from tests.simulation.cluster import growth
+from tests.simulation.group.costs import check_cost_of_forming, check_cost_per_spare
 from tests.support.nodes import NodeGroup
 
 LEADER_CPU_MAX = 0.05
@@ -27,18 +27,18 @@ LEADER_CPU_MAX = 0.05
 @pytest.mark.timeout(3600)
 def test_resources_stay_bounded_for_a_day(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("CRITICAL", "tenure")  # Captured records would look like a leak.
-    test_bounded_growth.play(hours=24)
+    growth.play(hours=24)
 
 
 @pytest.mark.timeout(1800)
 def test_cost_per_spare_is_constant_up_to_a_thousand() -> None:
-    test_cost.test_cost_per_spare_is_constant(100, 1000)
+    check_cost_per_spare(100, 1000)
 
 
 @pytest.mark.timeout(1800)
 def test_cost_of_forming_grows_in_proportion_up_to_five_hundred() -> None:
     """A group of up to ``KEPT_MAX`` is no baseline, because its founders can keep all their connections open."""
-    test_cost.test_cost_of_forming_grows_in_proportion(2 * KEPT_MAX, 500)
+    check_cost_of_forming(2 * KEPT_MAX, 500)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads CPU times from /proc")

@@ -13,11 +13,20 @@ from bench.report import print_line
 from tenure.jobs import Run
 from tenure.jobs.storage import JobStorage, queues
 from tenure.runtime.steps import without_loop
-from tests.integrations.test_billing import project, servers_of
-from tests.jobs.admin import test_search
+from tests.integrations.support_billing import servers_of
+from tests.integrations.support_django import project
+from tests.jobs.admin.support import check_rows_read_to_find_a_run
 from tests.jobs.support_jobs import sweep_now
-from tests.jobs.worker import test_harm, test_queue
-from tests.jobs.worker.test_queue import counts, finished, no_polls, targets, waiting
+from tests.jobs.worker.support_backlog import drain_a_failing_backlog
+from tests.jobs.worker.support_costs import (
+    check_cost_with_a_backlog,
+    check_cost_with_many_workers,
+    counts,
+    finished,
+    no_polls,
+    targets,
+    waiting,
+)
 from tests.support import eventually
 from tests.support.postgres import running_postgres
 from tests.support.services import running_stripe, stripe_variables
@@ -28,27 +37,23 @@ pytestmark = pytest.mark.timeout(7200)
 
 
 def test_backlog_of_a_hundred_thousand_failing_runs(tmp_path: Path) -> None:
-    test_harm.test_failing_backlog_on_an_embedded_group_costs_no_lease_blocks_no_job_and_drains(tmp_path, 100_000)
+    drain_a_failing_backlog(tmp_path, 100_000)
 
 
 @pytest.mark.usefixtures("no_polls")
 def test_cost_of_a_run_with_fifty_workers(targets: Any, counts: Any, finished: Any, waiting: Any) -> None:
-    test_queue.test_run_costs_at_most_seven_requests_and_no_more_with_many_workers(
-        targets, "workers", counts, 50, finished, waiting
-    )
+    check_cost_with_many_workers(targets, "workers", counts, 50, finished, waiting)
 
 
 @pytest.mark.usefixtures("no_polls")
 def test_cost_of_a_run_with_a_backlog_of_a_hundred_thousand(
     targets: Any, counts: Any, waiting: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    test_queue.test_cost_of_a_run_does_not_grow_with_the_backlog(
-        targets, "backlog", counts, 100_000, waiting, monkeypatch
-    )
+    check_cost_with_a_backlog(targets, "backlog", counts, 100_000, waiting, monkeypatch)
 
 
 def test_finding_one_of_a_million_runs() -> None:
-    test_search.test_finding_a_run_on_postgresql_reads_a_bounded_number_of_rows(1_000_000)
+    check_rows_read_to_find_a_run(1_000_000)
 
 
 def test_list_that_does_not_fit_a_raft_group_at_once_is_finished(tenure_local: tenure.Coordinator) -> None:

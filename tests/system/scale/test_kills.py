@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from tenure.testing import NodeGroup
-from tests.cluster.test_prefork import Gunicorn, gunicorn, share_a_node
-from tests.recipes.test_supervisor_processes import LEASE_S, kill_supervisors
+from tests.cluster.support_prefork import Gunicorn, gunicorn, share_a_node
+from tests.recipes.support import LEASE_S, kill_supervisors
 
 __all__ = ["gunicorn"]
 

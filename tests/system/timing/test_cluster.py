@@ -11,21 +11,22 @@ import pytest
 
 import tenure
 from tenure.runtime.env import boot_clock
-from tests.cli import test_guard, test_lock
-from tests.cli.test_lock import locks
-from tests.cluster import test_prefork
-from tests.cluster.faults import test_network_namespaces, test_regions
+from tests.cli import support_guard, support_lock
+from tests.cli.support_lock import locks
+from tests.cluster.faults import support_regions
+from tests.cluster.faults.support_failover import fail_over_behind_mapped_ports
 from tests.cluster.faults.support_group import LinkedGroup, NamespaceGroup, status_of
 from tests.cluster.faults.support_netns import inside, network
 from tests.cluster.net.proc_counters import cpu_times_of
-from tests.cluster.server.test_wait_queues import Bench
+from tests.cluster.server.support_wait_queues import Bench
+from tests.cluster.support_prefork import Gunicorn, share_a_node
 from tests.ext.table.encoding import batch
-from tests.ext.table.test_large import acquires, fill, fresh
+from tests.ext.table.support_costs import acquires, fill, fresh
 from tests.ext.wire.frames import renew, request
-from tests.ext.wire.test_queue import new_queue, reader_of
+from tests.ext.wire.support import new_queue, reader_of
 from tests.support import eventually
 from tests.support.nodes import NodeGroup
-from tests.system.test_large_group import form_one_group
+from tests.system.large_group import form_one_group
 
 __all__ = ["locks"]
 
@@ -39,8 +40,8 @@ def group(tmp_path: Path) -> Iterator[NodeGroup]:
 
 
 def test_guard_kills_its_command_within_a_tenth_of_a_second(tmp_path: Path) -> None:
-    script = test_guard.IGNORES_TERM
-    run = test_guard.Guarded(tmp_path, "sh", "-c", script, lease_s=2.0, term_lead=0.4, kill_lead=0.1, grace=30.0)
+    script = support_guard.IGNORES_TERM
+    run = support_guard.Guarded(tmp_path, "sh", "-c", script, lease_s=2.0, term_lead=0.4, kill_lead=0.1, grace=30.0)
     try:
         assert run.report("exited") == "137"
         assert boot_clock() < run.deadline
@@ -48,18 +49,18 @@ def test_guard_kills_its_command_within_a_tenth_of_a_second(tmp_path: Path) -> N
         run.close()
 
 
-def test_command_stops_before_its_lease_expires(group: NodeGroup, locks: test_lock.Locks, tmp_path: Path) -> None:
+def test_command_stops_before_its_lease_expires(group: NodeGroup, locks: support_lock.Locks, tmp_path: Path) -> None:
     beats = tmp_path / "beats"
-    lock = locks.start("job", "--lease-time", "3", "--", *test_lock.IGNORES_TERM, str(beats))
-    eventually(lambda: test_lock.lines(beats), 30)
+    lock = locks.start("job", "--lease-time", "3", "--", *support_lock.IGNORES_TERM, str(beats))
+    eventually(lambda: support_lock.lines(beats), 30)
     for node in group.nodes:
         node.pause()
     paused_at = time.monotonic()
     assert lock.wait(30) == 137
-    assert float(test_lock.lines(beats)[-1]) < paused_at + 3.0
+    assert float(support_lock.lines(beats)[-1]) < paused_at + 3.0
 
 
-def test_sigterm_frees_a_lock_within_a_second(group: NodeGroup, locks: test_lock.Locks, tmp_path: Path) -> None:
+def test_sigterm_frees_a_lock_within_a_second(group: NodeGroup, locks: support_lock.Locks, tmp_path: Path) -> None:
     lock = locks.start("job", "--lease-time", "600", "--", "sh", "-c", "touch started; sleep 100")
     eventually((tmp_path / "started").exists, 30)
     with tenure.connect(group.endpoints) as coordinator:
@@ -87,12 +88,12 @@ def test_client_quickly_finds_the_successor_of_a_silent_leader(tmp_path: Path) -
 
 
 def test_client_quickly_finds_the_new_leader_behind_mapped_ports(tmp_path: Path) -> None:
-    assert max(test_network_namespaces.fail_over_behind_mapped_ports(tmp_path)) < 1.8
+    assert max(fail_over_behind_mapped_ports(tmp_path)) < 1.8
 
 
 def test_distance_between_regions_causes_no_election(tmp_path: Path) -> None:
     with (
-        LinkedGroup(tmp_path, options=test_regions.OPTIONS, delay_s=test_regions.ONE_WAY_S) as group,
+        LinkedGroup(tmp_path, options=support_regions.OPTIONS, delay_s=support_regions.ONE_WAY_S) as group,
         tenure.connect(group.endpoints, timeout=30.0) as coordinator,
     ):
         leader = group.leader()
@@ -103,9 +104,9 @@ def test_distance_between_regions_causes_no_election(tmp_path: Path) -> None:
 
 
 def test_sibling_takes_over_a_shared_node_within_two_seconds(tmp_path_factory: pytest.TempPathFactory) -> None:
-    gunicorn = test_prefork.Gunicorn(tmp_path_factory.mktemp("prefork"), preload=False)
+    gunicorn = Gunicorn(tmp_path_factory.mktemp("prefork"), preload=False)
     try:
-        assert test_prefork.share_a_node(gunicorn, runs=4) < 2.0
+        assert share_a_node(gunicorn, runs=4) < 2.0
     finally:
         gunicorn.close()
 

@@ -15,8 +15,8 @@ from tenure.testing import NodeGroup
 from tests.web.conftest import browser, driver
 from tests.web.support import VIEWER, serving
 from tests.web.support_browser import Browser
+from tests.web.support_hostile_clients import group, metrics_port, terminate_beside_stalled_clients
 from tests.web.support_shop import crowded
-from tests.web.test_hostile_clients import group, metrics_port, terminate_beside_stalled_clients
 
 __all__ = ["browser", "driver", "group", "metrics_port"]
 

@@ -13,11 +13,11 @@ import pytest
 
 import tenure
 from tenure.runtime.io_thread import JOIN_S
-from tests.core.test_processes import CLOSABLE, KEEPERS, close_in_a_finalizer
+from tests.core.support_processes import CLOSABLE, KEEPERS, close_in_a_finalizer
 from tests.stores.support_memory import held
 from tests.stores.support_postgresql import DurablePostgres, stopped
 from tests.stores.support_servers import Postgres, Redis
-from tests.stores.test_availability import stored, writer
+from tests.stores.support_writer import stored, writer
 
 
 @pytest.fixture(scope="module", params=[Postgres, Redis])

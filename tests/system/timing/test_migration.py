@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.integrations.test_migrations import release_with_a_migration
+from tests.integrations.support_migrations import release_with_a_migration
 
 
 def test_migration_of_35_seconds(tmp_path: Path) -> None:
