@@ -36,7 +36,11 @@ def load_generator() -> Path:
     return compiled("loadgen")
 
 
-def compiled(name: str) -> Path:
+def etcd_load_generator() -> Path:
+    return compiled("etcdload", "-lnghttp2")
+
+
+def compiled(name: str, *libraries: str) -> Path:
     """Return the path of the executable for ``NAME.c``, rebuilding it if a source file or the compiler changed.
 
     Raises:
@@ -45,7 +49,7 @@ def compiled(name: str) -> Path:
     if sys.platform != "linux":
         raise NoLoadGenerator(f"{name} uses epoll, which only Linux has")
     cc = compiler()
-    sources = sorted(HERE.glob(f"{name}*.[ch]"))
+    sources = [HERE / f"{name}.c", *sorted(HERE.glob("*.h"))]
     content = b"".join(path.read_bytes() for path in sources)
     key = hashlib.sha256(content + cc.encode() + " ".join(FLAGS).encode()).hexdigest()[:16]
     target = ROOT / "build" / "bench" / f"{name}-{key}"
@@ -54,7 +58,7 @@ def compiled(name: str) -> Path:
     target.parent.mkdir(parents=True, exist_ok=True)
     partial = target.with_suffix(f".{os.getpid()}")
     done = subprocess.run(
-        [cc, *FLAGS, str(HERE / f"{name}.c"), "-o", str(partial)], capture_output=True, text=True, check=False
+        [cc, *FLAGS, str(sources[0]), *libraries, "-o", str(partial)], capture_output=True, text=True, check=False
     )
     if done.returncode:
         raise NoLoadGenerator(f"{cc} failed:\n{done.stderr}")
@@ -88,16 +92,18 @@ def run_load(
     *,
     warmup_ms: int = 200,
     options: Sequence[str] = (),
+    generator: Path | None = None,
 ) -> list[Phase]:
     """Run the load generator against a Raft leader or an echo server.
 
     Args:
         phases: pairs of (kind, milliseconds). See ``loadgen.c``.
+        generator: another program with the same options, such as the one for etcd.
 
     Raises:
         RuntimeError: a request failed or the connection broke. The message includes the generator's error output.
     """
-    command = [str(load_generator()), "--connect", address, "--connections", str(connections)]
+    command = [str(generator or load_generator()), "--connect", address, "--connections", str(connections)]
     command += ["--in-flight", str(in_flight), "--warmup-ms", str(warmup_ms), *options]
     for kind, duration_ms in phases:
         command += ["--phase", f"{kind}:{duration_ms}"]

@@ -22,7 +22,9 @@ def show(request: pytest.FixtureRequest) -> Callable[[str, list[str]], None]:
     return add
 
 
+@pytest.hookimpl(trylast=True)
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
+    """Print the summary after pytest-benchmark's own tables, so that it stays on the screen."""
     sections = config.stash.get(_sections, {})
     if not sections:
         return

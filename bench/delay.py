@@ -13,7 +13,6 @@ from dataclasses import dataclass
 from statistics import median
 
 from bench.build import compiled
-from bench.report import cpu_s
 from tenure.testing import free_ports
 
 
@@ -32,10 +31,6 @@ class DelayProxy:
             yield
         finally:
             os.kill(self.pid, signal.SIGCONT)
-
-    def cpu_s(self) -> float:
-        """The CPU time that the proxy has used so far."""
-        return cpu_s(self.pid)
 
 
 @contextmanager

@@ -26,6 +26,7 @@
 
 #include "loadgen_hist.h"
 #include "loadgen_options.h"
+#include "loadgen_report.h"
 #include "loadgen_wire.h"
 
 enum { EVENTS_MAX = 1024, INPUT_SIZE = 256 * 1024, SILENCE_MAX_S = 15 };
@@ -52,7 +53,7 @@ struct conn {
 static struct {
     int epoll;
     struct conn *conns;
-    uint64_t epoch, seed, now_ns, next_number, held_total, pushes, ops, busy;
+    uint64_t epoch, seed, now_ns, next_number, held_total, pushes, busy;
     bool issuing; /* free slots are refilled with new requests */
     bool dry;     /* issuing stopped early, because nothing is left to release or --held-max was reached */
     uint64_t dry_ns;
@@ -60,12 +61,6 @@ static struct {
     enum kind kind;
     struct hist hist;
 } run;
-
-static uint64_t clock_ns(clockid_t clock) {
-    struct timespec t;
-    clock_gettime(clock, &t);
-    return (uint64_t)t.tv_sec * 1000000000 + (uint64_t)t.tv_nsec;
-}
 
 /* The handshake, which uses blocking I/O. */
 
@@ -217,7 +212,6 @@ static void complete(struct conn *c, const struct reply *reply) {
         die("%s answered with status %" PRIu64, KINDS[run.kind], reply->status);
     struct slot *slot = &c->slots[place];
     hist_add(&run.hist, run.now_ns - slot->sent_ns);
-    run.ops++;
     slot->rid = 0;
     run.busy--;
     if (run.kind == ACQUIRE)
@@ -268,8 +262,6 @@ static void turn(void) {
     }
 }
 
-static double cpu_s(void) { return (double)clock_ns(CLOCK_PROCESS_CPUTIME_ID) / 1e9; }
-
 static void run_phase(const struct phase *phase, bool first) {
     char prefix[NAME_SIZE + 1], node_id[32];
     snprintf(prefix, sizeof prefix, "bench/%08" PRIx32 "/", (uint32_t)run.seed);
@@ -278,7 +270,6 @@ static void run_phase(const struct phase *phase, bool first) {
     make_template(&run.template, phase->kind, run.epoch, prefix, run.seed, options.lease_ms, node_id);
     run.issuing = true;
     run.dry = false;
-    run.ops = 0;
     hist_reset(&run.hist);
     run.now_ns = clock_ns(CLOCK_MONOTONIC);
     uint64_t begun = run.now_ns, warm_until = begun + options.warmup_ns, end = warm_until + phase->duration_ns;
@@ -296,19 +287,11 @@ static void run_phase(const struct phase *phase, bool first) {
             warm = true;
             begun = run.now_ns;
             cpu_begun = cpu_s();
-            run.ops = 0;
             hist_reset(&run.hist);
         }
     }
-    uint64_t ops = run.ops;
     double seconds = (double)((run.dry ? run.dry_ns : run.now_ns) - begun) / 1e9;
-    double cpu = cpu_s() - cpu_begun;
-    struct hist *h = &run.hist;
-    printf("%s{\"kind\": \"%s\", \"connections\": %u, \"in_flight\": %u, \"seconds\": %.6f, \"ops\": %" PRIu64 ", \"ops_per_s\": %.1f, "
-           "\"p50_us\": %.2f, \"p99_us\": %.2f, \"max_us\": %.2f, \"client_cpu\": %.3f, \"held\": %" PRIu64 ", \"pushes\": %" PRIu64 "}",
-           first ? "[" : ",\n ", KINDS[phase->kind], options.connections, options.in_flight, seconds, ops,
-           seconds > 0 ? (double)ops / seconds : 0.0, hist_percentile_ns(h, 0.5) / 1e3, hist_percentile_ns(h, 0.99) / 1e3,
-           (double)h->max_ns / 1e3, seconds > 0 ? cpu / seconds : 0.0, run.held_total, run.pushes);
+    print_phase(phase, first, &run.hist, seconds, cpu_s() - cpu_begun, run.held_total, run.pushes);
     run.issuing = false;
     while (run.busy > 0)
         turn();

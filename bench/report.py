@@ -9,6 +9,7 @@ import platform
 import subprocess
 import sys
 import time
+import time
 from collections.abc import Sequence
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
@@ -46,7 +47,9 @@ def _commit() -> str:
         return done.stdout.strip()
 
     try:
-        return git("rev-parse", "--short=12", "HEAD") + (" with local changes" if git("status", "--porcelain") else "")
+        # A benchmark may have just rewritten a page, which does not change what is measured.
+        changed = git("status", "--porcelain", "--", ":!*.md")
+        return (git("rev-parse", "--short=12", "HEAD") or "unknown") + (" with local changes" if changed else "")
     except OSError:
         return "unknown"
 
@@ -66,6 +69,18 @@ def surroundings(packages: Sequence[str] = PACKAGES) -> dict[str, str]:
         "versions": ", ".join([f"Python {platform.python_version()}", *map(_version, packages)]),
         "commit": _commit(),
     }
+
+
+def disk_speed(directory: Path) -> str:
+    """Describe the median time of an fdatasync after a 4 KiB write."""
+    took = []
+    with (directory / "flush").open("wb", buffering=0) as file:
+        for _ in range(200):
+            file.write(bytes(4096))
+            begun = time.perf_counter()
+            os.fdatasync(file.fileno())
+            took.append(time.perf_counter() - begun)
+    return f"{sorted(took)[100] * 1e6:.0f} µs per fdatasync"
 
 
 def columns(head: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:

@@ -11,13 +11,13 @@ import os
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from statistics import median
-from typing import Any
 
 import pytest
 from pytest_benchmark.fixture import BenchmarkFixture
 
 from bench.build import NoLoadGenerator, Phase, load_generator, run_load
 from bench.group import BenchGroup, running_echo, running_group
+from bench.replay import measured_seconds, replay_rates
 from bench.report import columns
 
 # Connections x requests in flight on each.
@@ -32,13 +32,6 @@ LATENCY_IN_ECHOES_MAX = 6.0
 RENEWALS_PER_S_MIN = 500_000
 
 pytestmark = pytest.mark.timeout(600)
-
-_measured_s = 0.0
-
-
-def measured_seconds() -> float:
-    """A fake clock for pytest-benchmark that advances only by the times that the load generator measured."""
-    return _measured_s
 
 
 def shape_name(shape: tuple[int, int]) -> str:
@@ -127,18 +120,6 @@ def table(measured: Measured) -> list[str]:
                 ]
             )
     return columns(("", "op/s", "p50 us", "p99 us", "rate / echo", "p50 / echo", "generator's cpu"), rows)
-
-
-def replay_rates(benchmark: BenchmarkFixture, rates: list[float]) -> None:
-    """Report each round's operations per second to a benchmark whose timer is ``measured_seconds``."""
-    rounds = iter(rates)
-
-    def one_operation() -> None:
-        global _measured_s  # noqa: PLW0603 - the timer in the benchmark marker must be a module-level function
-        _measured_s += 1 / next(rounds)
-
-    fixture: Any = benchmark
-    fixture.pedantic(one_operation, rounds=len(rates))
 
 
 def replay(benchmark: BenchmarkFixture, measured: Measured, kind: str, shape: tuple[int, int]) -> None:

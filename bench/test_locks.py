@@ -18,11 +18,10 @@ from statistics import median
 import pytest
 from pytest_benchmark.fixture import BenchmarkFixture
 
-from bench.group import running_group
 from bench.peers import servers
-from bench.peers.with_pysyncobj import SETTINGS, running_nodes
+from bench.peers.with_pysyncobj import SETTINGS
+from bench.replay import measured_seconds, replay_rates
 from bench.report import ROOT, columns
-from bench.test_cluster import measured_seconds, replay_rates
 
 SYSTEMS = {
     "tenure": "tenure, with fsync",
@@ -37,6 +36,7 @@ CALLERS = ("threads=1", "threads=16", "tasks=1", "tasks=16")
 CASES = [
     (system, callers) for callers in CALLERS for system in SYSTEMS if "threads" in callers or system not in SETTINGS
 ]
+IN_SUMMARY = [(system, callers) for system in ("tenure", "pysyncobj-tuned") for callers in ("threads=1", "threads=16")]
 ROUNDS = 3
 SECONDS = 1.0
 
@@ -50,30 +50,40 @@ def measure(system: str, address: str, callers: str) -> dict[str, float]:
     return dict(json.loads(subprocess.check_output(command, cwd=ROOT)))
 
 
-def table(rounds: Rounds, figure: str) -> list[str]:
-    medians = {case: f"{median(each[figure] for each in found):,.0f}" for case, found in rounds.items()}
-    rows = [[name, *(medians.get((system, callers), "-") for callers in CALLERS)] for system, name in SYSTEMS.items()]
-    return columns(["", *CALLERS], rows)
+def table(rounds: Rounds) -> list[str]:
+    rows = []
+    for (system, callers), found in rounds.items():
+        rate, cpu_us = (median(each[figure] for each in found) for figure in ("per_s", "cpu_us"))
+        rows.append([f"{SYSTEMS[system]}, {callers}", f"{rate:,.0f}", f"{cpu_us:,.0f} us"])
+    return columns(["", "locks/s", "client's CPU per lock"], rows)
+
+
+def selected_cases(session: pytest.Session) -> list[tuple[str, str]]:
+    names = {item.name for item in session.items}
+    return [(system, callers) for system, callers in CASES if f"test_lock_and_unlock[{system}-{callers}]" in names]
 
 
 @pytest.fixture(scope="module")
-def rounds(show: Callable[[str, list[str]], None], tmp_path_factory: pytest.TempPathFactory) -> Rounds:
-    found: Rounds = {case: [] for case in CASES}
+def rounds(
+    request: pytest.FixtureRequest, show: Callable[[str, list[str]], None], tmp_path_factory: pytest.TempPathFactory
+) -> Rounds:
+    found: Rounds = {case: [] for case in selected_cases(request.session)}
     with ExitStack() as stack:
-        addresses = {system: stack.enter_context(running_nodes(system)) for system in SETTINGS}
-        for system, durability in (("tenure", "fsync"), ("tenure-process", "process")):
-            addresses[system] = stack.enter_context(running_group(durability=durability)).leader()
-        if "redis" in SYSTEMS:
-            addresses["redis"] = servers.start_redis(stack, tmp_path_factory.mktemp("redis"))
+        leaders = {
+            system: stack.enter_context(servers.SYSTEMS[system](tmp_path_factory.mktemp(system)))
+            for system in dict.fromkeys(system for system, _ in found)
+        }
         for _ in range(ROUNDS):
-            for system, callers in CASES:
-                found[system, callers].append(measure(system, addresses[system], callers))
-    show(f"locks per second from Python, medians of {ROUNDS} rounds", table(found, "per_s"))
-    show("the client's CPU time per lock, in microseconds", table(found, "cpu_us"))
+            for (system, callers), figures in found.items():
+                figures.append(measure(system, leaders[system](), callers))
+    show("one Python process that acquires and releases locks", table(found))
     return found
 
 
-@pytest.mark.parametrize(("system", "callers"), CASES)
+@pytest.mark.parametrize(
+    ("system", "callers"),
+    [pytest.param(*case, marks=pytest.mark.summary if case in IN_SUMMARY else ()) for case in CASES],
+)
 @pytest.mark.benchmark(timer=measured_seconds)
 def test_lock_and_unlock(benchmark: BenchmarkFixture, rounds: Rounds, system: str, callers: str) -> None:
     benchmark.group = f"locks, {callers}"

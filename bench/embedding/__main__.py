@@ -11,8 +11,7 @@ from statistics import median
 from bench.embedding.measure import DISTURBED_RATE, GIL_HELD_S, measure
 from bench.embedding.replicas import THREADS
 from bench.peers import install, page, servers
-from bench.peers.__main__ import flush_us
-from bench.report import argument_parser, print_line, surroundings
+from bench.report import argument_parser, disk_speed, print_line, surroundings
 
 DESCRIPTION = """\
 Runs three replicas of a Flask service under gunicorn: without coordination, with redis-py, with embedded nodes, and
@@ -73,14 +72,13 @@ def table(results: Rounds) -> str:
 
 def run(rounds: int, rate: int, seconds: float) -> str:
     """Measure every setup in each round, starting with a different one each time. Return the section's text."""
-    about = surroundings((*LIBRARIES, "hiredis"))
-    about["machine"], _, about["load"] = about["machine"].rpartition(", load ")
+    about = {"rounds": str(rounds), **surroundings((*LIBRARIES, "hiredis"))}
     setups, results = list(SETUPS), Rounds()
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="tenure-embedding-")))
         redis_address = servers.start_redis(stack, directory)
         about["servers"] = servers.version("redis", lambda: redis_address)
-        about["disk_us"], about["rounds"] = f"{flush_us(directory):.0f}", str(rounds)
+        about["disk"] = disk_speed(directory)
         for number in range(rounds):
             first = number % len(setups)
             for setup in setups[first:] + setups[:first]:
@@ -90,7 +88,7 @@ def run(rounds: int, rate: int, seconds: float) -> str:
         f"Each replica had {THREADS} threads. Together they got {rate} requests per second for {seconds:g} s, or "
         f"{DISTURBED_RATE} per second in the last three rows."
     )
-    return f"{table(results)}\n\n{load} {page.environment([about])}"
+    return f"{table(results)}\n\n{load}\n\n{page.environment(about)}"
 
 
 def main() -> None:

@@ -27,8 +27,7 @@ ZOOKEEPER = (
 )
 # ``zookeeper`` must be last, because its manifest adds the system's jars, which would shadow any listed after it.
 JARS = ("zookeeper-jute", "slf4j-api", "slf4j-nop", "metrics-core", "snappy-java", "commons-io", "netty-*", "zookeeper")
-STORE_CLIENTS = ("redis", "psycopg", "matplotlib")
-CLIENTS = (*STORE_CLIENTS, "kazoo", "etcd3gw", "aetcd", "psycopg2", "tooz", "redbeat", "trustme")
+CLIENTS = ("redis", "psycopg", "kazoo", "etcd3gw", "aetcd", "psycopg2", "tooz", "trustme")
 
 
 class CannotInstall(RuntimeError):

@@ -172,26 +172,6 @@ def _tooz(system: str, address: str, terms: Terms) -> Locks:
     return lambda name: coordinator.get_lock(name.encode())
 
 
-def _redbeat(system: str, address: str, terms: Terms) -> Locks:
-    """A real Celery beat, which holds its lock by the time it sends ``beat_init`` and never releases it."""
-    from celery import Celery
-    from celery.beat import Service
-    from celery.signals import beat_init
-    from redbeat import RedBeatScheduler
-
-    @contextmanager
-    def lock(name: str) -> Iterator[None]:
-        app, leads = Celery(broker=url(system, address)), threading.Event()
-        app.conf.update(redbeat_key_prefix=name, redbeat_lock_timeout=terms.lease_s)
-        beat_init.connect(lambda **_: leads.set(), weak=False)
-        beat = Service(app, max_interval=terms.lease_s / 3, scheduler_cls=RedBeatScheduler)
-        threading.Thread(target=beat.start, daemon=True).start()
-        leads.wait()
-        yield
-
-    return lock
-
-
 def is_tenure(system: str) -> bool:
     return "tenure" in system
 
@@ -199,7 +179,7 @@ def is_tenure(system: str) -> bool:
 def locks_of(system: str, address: str, terms: Terms) -> Locks:
     """Connect to a system as one client, and return its lock factory."""
     others = {"redis": _redis, "durable": _redis, "postgresql": _advisory, "etcd": _etcd, "zookeeper": _zookeeper}
-    others |= {"row": _row, "tooz": _tooz, "redbeat": _redbeat, "pysyncobj": _pysyncobj, "tuned": _pysyncobj}
+    others |= {"row": _row, "tooz": _tooz, "pysyncobj": _pysyncobj, "tuned": _pysyncobj}
     others |= {"eager": _redis}
     client = system.replace("-", "/").rpartition("/")[2]
     return (_tenure if is_tenure(system) else others[client])(system, address, terms)

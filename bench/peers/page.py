@@ -1,148 +1,110 @@
-"""Generate the tables and plots of ``docs/performance.md`` and the README, between their marker comments."""
+"""Generate the tables of ``docs/performance.md`` and the README, between their marker comments."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from statistics import median
-from typing import Any
 
+from bench.peers.load import KINDS, PIPELINED
 from bench.peers.waits import KILLED
 from bench.report import ROOT
 
 PAGE = ROOT / "docs" / "performance.md"
-IMAGES = ROOT / "docs" / "images"
 README = ROOT / "README.md"
-# The limits of the servers without the Python client matter only to those who work on the Raft node.
-PRINTED_ONLY = ("servers",)
 
 Figures = dict[str, float]
 Results = dict[str, dict[str, list[Figures | None]]]
-"""The measurements by group and system, with one entry per round, or None for a failed one."""
-About = dict[str, dict[str, str]]
-"""The description of the environment in which each part was measured."""
+"""The measurements by the group's title and system, with one entry per round, or None for a failed one."""
 
-OURS = ("tenure", "tenure-process")
-THREADS = {
-    "tenure": "tenure",
-    "tenure-process": "tenure without fsync",
-    "redis": "Redis, `Lock` of redis-py",
-    "redis-durable": "Redis with a replica and fsync",
-    "etcd": "etcd, its lock service",
-    "zookeeper": "ZooKeeper, `Lock` of kazoo",
-}
-TASKS = {
-    **{system: THREADS[system] for system in OURS},
-    "redis": "Redis, `Lock` of redis.asyncio",
-    "etcd": "etcd, `Lock` of aetcd",
-}
-ONE_THREAD = {**THREADS, "relay": "relay, no lock"}
+TABLES = {"table": "Cython table", "dict": "Python dictionary"}
 SERVERS = {
-    **{system: THREADS[system] for system in OURS},
-    "redis": "Redis",
+    "tenure": "tenure",
     "etcd": "etcd",
-    "zookeeper": "ZooKeeper",
-    "echo": "echo, no lock",
-    "relay-fsync": "relay, no lock",
-    "relay": "relay without fsync",
+    "tenure-process": "tenure without `fsync`",
+    "etcd-process": "etcd without `fsync`",
 }
-STORES = {
-    "postgresql/tenure": "tenure on PostgreSQL",
-    "postgresql": "PostgreSQL, advisory lock",
-    "postgresql/row": "PostgreSQL, lock in a durable row",
-    "redis/tenure": "tenure on Redis",
-    "redis": THREADS["redis"],
-}
-OTHERS = {
+LOCKS = {
     "tenure": "tenure on Raft",
-    "postgresql/tenure": STORES["postgresql/tenure"],
-    "redis/tenure": STORES["redis/tenure"],
-    "etcd/tenure": "tenure on etcd",
+    "tenure-process": "tenure on Raft without `fsync`",
+    "tenure-tls": "tenure on Raft with TLS",
     "pysyncobj": "PySyncObj, defaults",
     "pysyncobj-tuned": "PySyncObj, tuned",
-    **{system: THREADS[system] for system in ("etcd", "zookeeper", "redis", "redis-durable")},
-    "postgresql/tooz": "tooz on PostgreSQL",
-    "redis/tooz": "tooz on Redis",
+    "zookeeper": "ZooKeeper, with kazoo",
+    "etcd/tenure": "tenure on etcd",
+    "etcd": "etcd's lock",
     "etcd/tooz": "tooz on etcd",
+    "postgresql/tenure": "tenure on PostgreSQL",
+    "postgresql": "PostgreSQL, advisory lock",
+    "postgresql/row": "PostgreSQL, durable row",
+    "postgresql/tooz": "tooz on PostgreSQL",
+    "redis/tenure": "tenure on Redis",
+    "redis": "redis-py",
+    "redis-durable": "redis-py, durable",
+    "redis/tooz": "tooz on Redis",
 }
-OTHERS_KILLED = {
-    **OTHERS,
-    "redis/redbeat": "RedBeat on Redis",
-}
+WITH_ASYNCIO = ("tenure", "tenure-process", "etcd", "redis")
+WITH_WAITS = tuple(system for system in LOCKS if not system.startswith("tenure-"))
+SAME_STORE = (("postgresql/tenure", "postgresql"), ("postgresql/tenure", "postgresql/row"), ("redis/tenure", "redis"))
 CONTENDERS = {
-    "tenure": OTHERS["tenure"],
-    **{system: THREADS[system] for system in ("etcd", "zookeeper")},
-    "redis": "redis-py, polling every 100 ms",
+    **{system: LOCKS[system] for system in ("tenure", "etcd", "zookeeper", "redis")},
     "redis/eager": "redis-py, polling every 1 ms",
-    "redis-durable": "Redis with a replica and fsync, polling every 100 ms",
 }
-ENCRYPTION = {"tenure": "without TLS", "tenure-tls": "with TLS"}
-# For each row of the README's table: its name, what expires after a kill, and whether a lock survives a server's loss.
+# For each row of the README's table of locks: its name, and whether a lock survives the loss of a server.
 IN_README = {
-    "tenure": ("**tenure on Raft**", "lease", "yes"),
-    "pysyncobj": ("PySyncObj in memory, defaults", "lease", "yes"),
-    "pysyncobj-tuned": ("PySyncObj in memory, tuned", "lease", "yes"),
-    "etcd": ("etcd, its lock service", "lease", "yes"),
-    "zookeeper": ("ZooKeeper, with kazoo", "session", "yes"),
-    "redis": ("redis-py", "lease", "no"),
-    "redis-durable": ("redis-py, with a replica and `fsync`", "lease", "yes, if the replica is promoted"),
+    "tenure": ("**tenure**", "yes"),
+    "pysyncobj-tuned": ("PySyncObj, tuned", "yes"),
+    "etcd": ("etcd, with etcd3gw", "yes"),
+    "redis": ("redis-py", "no"),
 }
 ROUND_TRIP_S = 0.001
-KILLS = 7
+KILLS = 5
 
 
 @dataclass(frozen=True)
 class Group:
-    """One workload, measured on several systems for comparison. Each ``part`` can be run separately.
+    """One workload, measured on several systems for comparison.
 
     Attributes:
+        client: the module of ``bench.peers`` that measures it.
         distant: whether the clients reach the servers through a proxy that adds ``ROUND_TRIP_S``.
         once: measure only in the first round, because one measurement is already the median of several waits.
     """
 
-    part: str
     title: str
     client: str
     arguments: tuple[str, ...]
-    names: dict[str, str]
+    systems: tuple[str, ...]
+    seconds: float = 1.0
     distant: bool = False
     once: bool = False
 
-    @property
-    def key(self) -> str:
-        return f"{self.part}, {self.title}" + ", distant" * self.distant
+
+def load(connections: int, in_flight: int, seconds: float) -> Group:
+    return Group(f"{connections}x{in_flight}", "load", (str(connections), str(in_flight)), tuple(SERVERS), seconds)
 
 
-PYTHON = (
-    Group("threads", "1 thread", "users", ("threads", "1"), ONE_THREAD),
-    Group("threads", "16 threads", "users", ("threads", "16"), THREADS),
-    Group("tasks", "1 task", "users", ("tasks", "1"), TASKS),
-    Group("tasks", "16 tasks", "users", ("tasks", "16"), TASKS),
+ALONE = Group("One core", "table", (), tuple(TABLES))
+# A heavier load runs for longer, because each request takes longer and the replies arrive in bursts.
+LOADS = (load(1, 1, 1.0), load(256, 1, 1.0), load(16, 64, 1.5), load(*PIPELINED, 3.0))
+ONE_THREAD = Group("1 thread", "users", ("threads", "1"), tuple(LOCKS))
+THREADS = Group("16 threads", "users", ("threads", "16"), tuple(LOCKS))
+KILL = Group("After `kill -9`", "waits", ("kill", str(KILLS)), WITH_WAITS, once=True)
+LOCK_COLUMNS = (
+    ONE_THREAD,
+    THREADS,
+    Group("16 tasks", "users", ("tasks", "16"), WITH_ASYNCIO),
+    Group("After a release", "waits", ("release",), WITH_WAITS, seconds=0.6),
+    KILL,
 )
-THIN = (
-    Group("servers", "1 connection", "thin", ("1",), SERVERS),
-    Group("servers", "256 connections", "thin", ("256",), SERVERS),
+DISTANT = Group(
+    f"1 thread, {ROUND_TRIP_S * 1000:g} ms away",
+    "users",
+    ("threads", "1"),
+    tuple(dict.fromkeys(system for pair in SAME_STORE for system in pair)),
+    distant=True,
 )
-NEAR = (
-    Group("stores", "1 thread", "users", ("threads", "1"), STORES),
-    Group("stores", "16 threads", "users", ("threads", "16"), STORES),
-    Group("stores", "after a release", "waits", ("release",), STORES, once=True),
-    Group("stores", "after `kill -9`", "waits", ("kill", str(KILLS)), STORES, once=True),
-)
-DISTANT = tuple(replace(group, distant=True) for group in NEAR)
-ON_OTHERS = (
-    Group("others-1", "1 thread", "users", ("threads", "1"), OTHERS),
-    Group("others-16", "16 threads", "users", ("threads", "16"), OTHERS),
-    Group("release", "after a release", "waits", ("release",), OTHERS),
-    Group("kill", "after `kill -9`", "waits", ("kill", "1"), OTHERS_KILLED),
-)
-CONTENDED = Group("contended", "4 processes", "contention", ("4",), CONTENDERS)
-TLS = (
-    Group("tls", "1 thread", "users", ("threads", "1"), ENCRYPTION),
-    Group("tls", "16 threads", "users", ("threads", "16"), ENCRYPTION),
-)
-GROUPS = (*NEAR, *DISTANT, *PYTHON, *THIN, *ON_OTHERS, CONTENDED, *TLS)
-PARTS = list(dict.fromkeys(group.part for group in GROUPS))
+CONTENDED = Group("4 processes", "contention", ("4",), tuple(CONTENDERS))
 
 
 def server_of(system: str) -> str:
@@ -172,173 +134,143 @@ def duration(microseconds: float) -> str:
     return f"{microseconds / 1e6:.1f} s" if microseconds >= 995_000 else f"{float(f'{microseconds / 1000:.2g}'):g} ms"
 
 
-def table(group: Group, results: Results) -> str:
-    measured, body = results.get(group.key, {}), []
-    for system, name in group.names.items():
-        if any(rounds := measured.get(system, [])):
-            ratios = ["", ""] if system in OURS else [ratio(measured[own], rounds) for own in OURS]
-            body.append([name, f"{middle(rounds, 'per_s'):,.0f}", duration(middle(rounds, "p50_us")), *ratios])
-    return rows([group.title, "ops/s", "p50", "speedup", "speedup, no fsync"], body)
+def cell(results: Results, group: Group, system: str, name: str = "per_s") -> str:
+    """Return the median of a rate or a duration, or an empty string if it was not measured."""
+    rounds = results.get(group.title, {}).get(system, [])
+    if not any(rounds):
+        return ""
+    return duration(middle(rounds, name)) if name.endswith("_us") else f"{middle(rounds, name):,.0f}"
 
 
-def store_table(groups: Sequence[Group], results: Results) -> str:
-    """Return a table with one column per group and one row per system of the last group."""
-
-    def cell(group: Group, system: str) -> str:
-        if not any(rounds := results.get(group.key, {}).get(system, [])):
-            return ""
-        return duration(middle(rounds, "p50_us")) if group.client == "waits" else f"{middle(rounds, 'per_s'):,.0f}"
-
-    head = [group.title if group.client == "waits" else f"{group.title}, ops/s" for group in groups]
-    systems = groups[-1].names
-    return rows(["", *head], ([name, *(cell(group, system) for group in groups)] for system, name in systems.items()))
+def speedup(results: Results, group: Group, ours: str, theirs: str, name: str = "per_s") -> str:
+    measured = results.get(group.title, {})
+    return ratio(measured[ours], measured[theirs], name) if theirs in measured else ""
 
 
-def store_ratios(groups: Sequence[Group], results: Results) -> str:
-    def cell(group: Group, system: str) -> str:
-        measured = results.get(group.key, {})
-        return ratio(measured.get(f"{server_of(system)}/tenure", []), measured.get(system, []))
-
-    names = groups[0].names
-    peers = {each: names[each] for each in names if "tenure" not in each and f"{server_of(each)}/tenure" in names}
-    body = ([name, *(cell(group, system) for group in groups)] for system, name in peers.items())
-    return rows(["tenure's speedup, same server", *(group.title for group in groups)], body)
-
-
-def stores_section(results: Results) -> str:
-    distant = [each for group in DISTANT for rounds in results[group.key].values() for each in rounds if each]
-    busiest = max((each["proxy"] for each in distant), default=0.0)
-    return "\n\n".join(
-        [
-            "On the loopback interface:",
-            store_table(NEAR, results),
-            store_ratios(NEAR[:2], results),
-            f"Through a proxy that adds a round trip of {ROUND_TRIP_S * 1000:g} ms, and used at most {busiest:.0%} of "
-            "a core:",
-            store_table(DISTANT, results),
-            store_ratios(DISTANT[:2], results),
-        ]
-    )
-
-
-def others_section(results: Results) -> str:
-    return store_table(ON_OTHERS, results) + "\n\n" + store_ratios(ON_OTHERS[:3], results)
-
-
-def python_section(results: Results) -> str:
-    return "\n\n".join(table(group, results) for group in PYTHON)
-
-
-def servers_section(results: Results) -> str:
-    return "\n\n".join([*(table(group, results) for group in THIN), shares(results)])
-
-
-def contended_section(results: Results) -> str:
-    measured, body = results[CONTENDED.key], []
-    for system, name in CONTENDERS.items():
-        if any(rounds := measured.get(system, [])):
-            rates = [f"{middle(rounds, figure):,.0f}" for figure in ("per_s", "handovers_per_s")]
-            ratios = [ratio(measured["tenure"], rounds, figure) for figure in ("per_s", "handovers_per_s")]
-            wait = duration(middle(rounds, "longest_wait_us"))
-            body.append([name, *rates, wait, *(["", ""] if system == "tenure" else ratios)])
-    return rows(
-        [CONTENDED.title, "locks/s", "handovers/s", "longest wait", "speedup, locks", "speedup, handovers"], body
-    )
-
-
-def tls_section(results: Results) -> str:
+def load_table(results: Results, kind: str) -> str:
     body = []
-    for group in TLS:
-        plain, encrypted = (results[group.key][system] for system in ENCRYPTION)
-        for figure, name in (("per_s", "locks/s"), ("cpu_us", "the client's CPU time per lock, µs")):
-            cells = [f"{middle(rounds, figure):,.0f}" if any(rounds) else "" for rounds in (plain, encrypted)]
-            body.append([f"{group.title}, {name}", *cells, ratio(encrypted, plain, figure)])
-    return rows(["", *ENCRYPTION.values(), "ratio"], body)
+    for group in LOADS:
+        row = [group.title]
+        for system in SERVERS:
+            rate, p50, p99 = (cell(results, group, system, f"{kind}_{name}") for name in ("per_s", "p50_us", "p99_us"))
+            row.append(f"{rate}<br>{p50}, {p99}" if rate else "")
+        body.append([*row, speedup(results, group, "tenure", "etcd", f"{kind}_per_s")])
+    return rows([f"{KINDS[kind].capitalize()}/s", *SERVERS.values(), "Speedup with `fsync`"], body)
 
 
-@dataclass(frozen=True)
-class Section:
-    """A generated section of the page. ``clients`` are the packages whose versions it reports."""
-
-    groups: Sequence[Group]
-    text: Callable[[Results], str]
-    clients: tuple[str, ...] = ()
-
-    @property
-    def parts(self) -> list[str]:
-        return list(dict.fromkeys(group.part for group in self.groups))
-
-
-CLIENTS = ("redis", "hiredis", "etcd3gw", "kazoo")
-SECTIONS = {
-    "stores": Section((*NEAR, *DISTANT), stores_section, ("redis", "hiredis", "psycopg")),
-    "python": Section(PYTHON, python_section, (*CLIENTS, "uvloop", "aetcd", "grpcio")),
-    "servers": Section(THIN, servers_section),
-    "others": Section(ON_OTHERS, others_section, (*CLIENTS, "psycopg", "tooz", "celery-redbeat")),
-    "contended": Section((CONTENDED,), contended_section, CLIENTS),
-    "tls": Section(TLS, tls_section),
-}
-
-
-def environment(runs: Sequence[dict[str, str]]) -> str:
-    """Describe where the parts of one section were measured, so that each section can be updated separately."""
-
-    def every(name: str, joint: str = " and ") -> str:
-        return joint.join(dict.fromkeys(each for run in runs for each in run.get(name, "").split(", ") if each))
-
-    text = f"Measured in {every('rounds')} rounds at commit {every('commit')}, with {every('versions', ', ')}."
-    if every("servers"):
-        text += f" The servers were {every('servers', ', ')}."
-    if every("round trip"):
-        text += f" The round trip through the proxy took {every('round trip')}."
-    load, disk_us = (max(float(run[name]) for run in runs) for name in ("load", "disk_us"))
-    return (
-        f"{text} The machine ({every('machine', ', ')}) had a load of up to {load:.1f} beforehand, and an fdatasync "
-        f"took up to {disk_us:.0f} µs."
-    )
-
-
-def sections(results: Results, about: About) -> dict[str, str]:
-    """Return the text of each section whose parts are all in ``about``."""
+def throughput_sections(results: Results) -> dict[str, str]:
+    alone = []
+    for kind, plural in KINDS.items():
+        rates = [cell(results, ALONE, system, f"{kind}_per_s") for system in TABLES]
+        alone.append([f"{plural.capitalize()}/s", *rates, speedup(results, ALONE, "table", "dict", f"{kind}_per_s")])
+    runs = [each for group in LOADS for rounds in results[group.title].values() for each in rounds if each]
+    busiest = max((each[f"{kind}_cpu"] for each in runs for kind in KINDS), default=0.0)
+    tables = [load_table(results, kind) for kind in KINDS]
     return {
-        name: section.text(results) + "\n\n" + environment([about[part] for part in section.parts])
-        for name, section in SECTIONS.items()
-        if about.keys() >= set(section.parts)
+        "table": rows([ALONE.title, *TABLES.values(), "Speedup"], alone),
+        "throughput": "\n\n".join([*tables, f"The clients used at most {busiest:.0%} of a core."]),
     }
 
 
-def readme_table(page: str) -> str:
-    """Return the README's table. Its figures are copied from the text of the page, so that the two always agree."""
+def lock_sections(results: Results) -> dict[str, str]:
+    def lock_cell(group: Group, system: str) -> str:
+        return cell(results, group, system, "p50_us" if group.client == "waits" else "per_s")
 
-    def cells(text: str) -> dict[str, list[str]]:
-        found = ([cell.strip() for cell in line.split("|")[1:-1]] for line in text.splitlines() if line.startswith("|"))
-        return {name: figures for name, *figures in found}
+    body = ([name, *(lock_cell(group, system) for group in LOCK_COLUMNS)] for system, name in LOCKS.items())
+    compared = (ONE_THREAD, THREADS, DISTANT)
+    speedups = (
+        [LOCKS[theirs], *(speedup(results, group, ours, theirs) for group in compared)] for ours, theirs in SAME_STORE
+    )
+    return {
+        "python": (
+            f"One Python process acquires and releases {cell(results, ONE_THREAD, 'tenure')} locks per second from one "
+            f"thread, and {cell(results, THREADS, 'tenure')} from {THREADS.title}, where each lock costs it "
+            f"{cell(results, THREADS, 'tenure', 'cpu_us')} of CPU time."
+        ),
+        "locks": rows(["Lock", *(group.title for group in LOCK_COLUMNS)], body),
+        "stores": rows(["tenure's speedup over", *(group.title for group in compared)], speedups),
+    }
 
-    (by_default,) = cells(page)["`LeaderLatch` on a Raft group"]
-    measured, body = cells(page.partition("<!-- measured: others -->\n")[2].partition("\n\n")[0]), []
-    for system, (name, expiring, survives) in IN_README.items():
-        if OTHERS[system] in measured:
-            one_thread, many_threads, _, killed = measured[OTHERS[system]]
-            takeover = f"{killed} with a {KILLED.lease_s} s {expiring}"
-            if system == "tenure":
-                takeover = f"{by_default.partition(' (')[0]} by default; {takeover}"
-            body.append([name, takeover, one_thread, many_threads, survives])
-    head = ["Takeover after `kill -9`", "Locks/s, 1 thread", "Locks/s, 16 threads"]
-    return rows(["", *head, "A lock survives the loss of a server"], body)
+
+def contended_sections(results: Results) -> dict[str, str]:
+    head = {"per_s": "Locks/s", "handovers_per_s": "Handovers/s", "longest_wait_us": "Longest wait"}
+    body = ([name, *(cell(results, CONTENDED, system, each) for each in head)] for system, name in CONTENDERS.items())
+    return {"contended": rows([CONTENDED.title, *head.values()], body)}
 
 
-def shares(results: Results) -> str:
-    """Describe the CPU share of the thin client, which would be the bottleneck if that were close to 1."""
-    measured = {name: rounds for name, rounds in results.get(THIN[-1].key, {}).items() if any(rounds)}
-    found = ", ".join(f"{name} {middle(rounds, 'client'):.2f}" for name, rounds in measured.items())
-    return f"CPU cores at 256 connections: {found}"
+@dataclass(frozen=True)
+class Part:
+    """Workloads that are measured in one run.
+
+    Attributes:
+        sections: returns the text for each marker of the page that this part fills.
+        clients: the packages whose versions it reports.
+    """
+
+    groups: Sequence[Group]
+    sections: Callable[[Results], dict[str, str]]
+    clients: tuple[str, ...] = ()
+
+
+CLIENTS = ("redis", "hiredis", "etcd3gw", "kazoo")
+PARTS = {
+    "throughput": Part((ALONE, *LOADS), throughput_sections),
+    "locks": Part((*LOCK_COLUMNS, DISTANT), lock_sections, (*CLIENTS, "aetcd", "psycopg", "tooz")),
+    "contended": Part((CONTENDED,), contended_sections, CLIENTS),
+}
+
+
+def environment(about: dict[str, str]) -> str:
+    """Return the small print that says how a table was measured."""
+    return "<sub>" + " ".join(f"{name.capitalize()}: {text}." for name, text in about.items() if text) + "</sub>"
+
+
+def sections(part: str, results: Results, about: dict[str, str]) -> dict[str, str]:
+    """Return the text for each marker of a part. The one with the part's name also says how it was measured."""
+    found = PARTS[part].sections(results)
+    if failed := sum(rounds.count(None) for measured in results.values() for rounds in measured.values()):
+        about = {**about, "failed measurements": str(failed)}
+    found[part] += "\n\n" + environment(about)
+    return found
+
+
+def read_table(page: str, corner: str) -> dict[str, dict[str, str]]:
+    """Return the cells of the table whose first heading is ``corner``, by row and column."""
+    (text,) = (block for block in page.replace("-->\n", "\n\n").split("\n\n") if block.startswith(f"| {corner} |"))
+    lines = [line for line in text.splitlines() if line.startswith("| ")]
+    head, *body = ([each.strip() for each in line.split("|")[1:-1]] for line in lines)
+    return {row[0]: dict(zip(head, row, strict=True)) for row in body}
+
+
+def readme_throughput(page: str) -> str:
+    def best(kind: str, name: str) -> str:
+        rates = [row[name].partition("<br>")[0] for row in read_table(page, kind).values() if row[name]]
+        return max(rates, key=lambda rate: int(rate.replace(",", "")), default="")
+
+    alone = read_table(page, ALONE.title)
+    body = [[name, *(best(kind, name) for kind in alone)] for name in SERVERS.values()]
+    body += [[f"{name} alone", *(row[name] for row in alone.values())] for name in TABLES.values()]
+    return rows(["Peak, with many requests in flight", *alone], body)
+
+
+def readme_locks(page: str) -> str:
+    measured = read_table(page, "Lock")
+    body = (
+        [name, *(measured[LOCKS[system]][group.title] for group in (ONE_THREAD, THREADS, KILL)), survives]
+        for system, (name, survives) in IN_README.items()
+    )
+    head = [f"Locks/s, {ONE_THREAD.title}", THREADS.title, f"Takeover, {KILLED.lease_s} s lease"]
+    return rows(["From Python", *head, "Survives a server's loss"], body)
+
+
+def readme_tables(page: str) -> dict[str, str]:
+    """Return the README's tables. Their figures are copied from the text of the page, so that the two always agree."""
+    return {"throughput": readme_throughput(page), "locks": readme_locks(page)}
 
 
 def fill(text: str, parts: dict[str, str]) -> str:
     """Return the page's text with the generated sections replaced."""
     for name, part in parts.items():
-        if name in PRINTED_ONLY:
-            continue
         before, mark, rest = text.partition(f"<!-- measured: {name} -->\n")
         _, end, after = rest.partition("\n<!-- end -->")
         assert end, f"the marker comments for {name} are missing"
@@ -346,34 +278,7 @@ def fill(text: str, parts: dict[str, str]) -> str:
     return text
 
 
-def write(parts: dict[str, str], results: Results) -> None:
-    """Write the sections into the page, draw their plots, and update the README's table."""
+def write(parts: dict[str, str]) -> None:
+    """Write the sections into the page, and update the README's tables."""
     PAGE.write_text(fill(PAGE.read_text(), parts))
-    README.write_text(fill(README.read_text(), {"locks": readme_table(PAGE.read_text())}))
-    for section, groups in {"python": PYTHON, "stores": NEAR[:2]}.items():
-        if section in parts:
-            draw(f"performance-{section}.svg", groups, results)
-
-
-def draw(file: str, groups: Sequence[Group], results: Results) -> None:
-    """Draw one bar chart per group, in colors that work on both light and dark backgrounds."""
-    import matplotlib as mpl
-    from matplotlib.figure import Figure
-
-    grey = "#7d8590"
-    mpl.rcParams.update({"svg.fonttype": "none", "svg.hashsalt": file, "font.family": "sans-serif", "text.color": grey})
-    figure = Figure(figsize=(9, sum(0.25 * len(group.names) + 0.4 for group in groups[::2])), layout="constrained")
-    plots: Any = figure.subplots(len(groups) // 2, 2, squeeze=False)
-    for group, plot in zip(groups, plots.flat, strict=True):
-        systems = [system for system in group.names if any(results[group.key].get(system, []))]
-        rates = [middle(results[group.key][system], "per_s") for system in systems]
-        colors = ["#388bfd" if "tenure" in system else "#8b949e" for system in systems]
-        bars = plot.barh([group.names[system].replace("`", "") for system in systems], rates, color=colors, height=0.7)
-        plot.bar_label(bars, [f"{rate:,.0f}" for rate in rates], padding=4, color=grey, fontsize=9)
-        plot.set_title(group.title, loc="left", fontsize=10, fontweight="bold")
-        plot.margins(x=0.2)
-        plot.invert_yaxis()
-        plot.xaxis.set_visible(False)
-        plot.tick_params(length=0, labelcolor=grey, labelsize=9)
-        plot.spines[:].set_visible(False)
-    figure.savefig(IMAGES / file, transparent=True, metadata={"Date": None})
+    README.write_text(fill(README.read_text(), readme_tables(PAGE.read_text())))

@@ -19,8 +19,7 @@ from pathlib import Path
 
 import pytest
 
-from bench.build import compiled
-from bench.group import running_echo, running_group
+from bench.group import running_group
 from bench.peers import install, with_pysyncobj
 from bench.peers.locks import ROW_TABLE, url
 from tenure.stores import lookup
@@ -98,17 +97,9 @@ def pysyncobj(directory: Path, system: str) -> Iterator[Leader]:
 
 
 @contextmanager
-def echo(directory: Path) -> Iterator[Leader]:
-    with running_echo() as (address, _):
-        yield lambda: address
-
-
-@contextmanager
-def relay(directory: Path, durability: str) -> Iterator[Leader]:
-    (port,) = free_ports(1)
-    with ExitStack() as stack:
-        start(stack, [str(compiled("relay")), str(port), str(directory), durability], directory / "log")
-        yield partial(find, [f"127.0.0.1:{port}"], lambda address: ask(address, b"ping") == "ping")
+def no_server(directory: Path) -> Iterator[Leader]:
+    """For a system that runs inside the process that measures it."""
+    yield lambda: ""
 
 
 def start_redis(stack: ExitStack, directory: Path, *options: str) -> str:
@@ -157,7 +148,7 @@ def postgresql(directory: Path) -> Iterator[Leader]:
 
 
 @contextmanager
-def etcd(directory: Path) -> Iterator[Leader]:
+def etcd(directory: Path, extra_options: Sequence[str] = ()) -> Iterator[Leader]:
     program = install.etcd()
     ports = free_ports(6)
     clients, peers = ([f"127.0.0.1:{port}" for port in some] for some in (ports[:3], ports[3:]))
@@ -184,7 +175,7 @@ def etcd(directory: Path) -> Iterator[Leader]:
                 f"--initial-cluster={cluster}",
                 "--log-level=error",
             ]
-            start(stack, [program, *options], directory / "log")
+            start(stack, [program, *options, *extra_options], directory / "log")
         yield partial(find, clients, leads)
 
 
@@ -214,6 +205,8 @@ def zookeeper(directory: Path) -> Iterator[Leader]:
 
 
 SYSTEMS: dict[str, Callable[[Path], AbstractContextManager[Leader]]] = {
+    "table": no_server,
+    "dict": no_server,
     "tenure": partial(tenure, durability="fsync"),
     "tenure-process": partial(tenure, durability="process"),
     "tenure-tls": tenure_with_tls,
@@ -222,10 +215,8 @@ SYSTEMS: dict[str, Callable[[Path], AbstractContextManager[Leader]]] = {
     "redis-durable": durable_redis,
     "postgresql": postgresql,
     "etcd": etcd,
+    "etcd-process": partial(etcd, extra_options=["--unsafe-no-fsync"]),
     "zookeeper": zookeeper,
-    "echo": echo,
-    "relay": partial(relay, durability="process"),
-    "relay-fsync": partial(relay, durability="fsync"),
 }
 
 

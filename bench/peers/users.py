@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import socket
 import sys
 import threading
 import time
@@ -48,9 +47,6 @@ def blocking(system: str, address: str, callers: int) -> Callable[[int], int | N
                 return work()
 
         return run_with_lock
-    if system == "relay":
-        host, port = address.split(":")
-        return two_messages(socket.create_connection((host, int(port))))
     # As with tenure, the threads of a process share one PySyncObj node.
     clients = 1 if system.startswith("pysyncobj") else callers
     locks = [locks_of(system, address, Terms(LEASE_S)) for _ in range(clients)]
@@ -58,18 +54,6 @@ def blocking(system: str, address: str, callers: int) -> Callable[[int], int | N
     def run(caller: int) -> int:
         with locks[caller % clients](f"{NAME}-{caller}"):
             return work()
-
-    return run
-
-
-def two_messages(connection: socket.socket) -> Callable[[int], int]:
-    """Return a function with the minimum I/O for any lock: one round trip to acquire and one to release."""
-
-    def run(caller: int) -> int:
-        for _ in range(2):
-            connection.sendall(bytes(64))
-            connection.recv(64, socket.MSG_WAITALL)
-        return work()
 
     return run
 

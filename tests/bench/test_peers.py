@@ -2,25 +2,27 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from typing import Any
 
 import pytest
 
 from bench.peers import contention, page
 
-ABOUT = dict.fromkeys(("machine", "versions", "servers", "commit", "rounds"), "of this test") | {
-    "load": "3",
-    "disk_us": "9",
-}
+ABOUT = {"commit": "of this test"}
+RATES = ("per_s", "acquire_per_s", "renew_per_s")
 
 
 def figures(*rates: float | None) -> list[Any]:
-    others = dict.fromkeys(("p50_us", "cpu_us", "handovers_per_s", "longest_wait_us", "client", "proxy"), 0.5)
-    return [None if rate is None else {"per_s": rate, **others} for rate in rates]
+    return [None if rate is None else defaultdict(lambda: 0.5, dict.fromkeys(RATES, rate)) for rate in rates]
 
 
-def measured_at(rate: float) -> page.Results:
-    return {group.key: {system: figures(rate) for system in group.names} for group in page.GROUPS}
+def measured_at(rate: float, part: str) -> page.Results:
+    return {group.title: {system: figures(rate) for system in group.systems} for group in page.PARTS[part].groups}
+
+
+def page_with(part: str, results: page.Results) -> str:
+    return page.fill(page.PAGE.read_text(), page.sections(part, results, ABOUT))
 
 
 def test_ratios_are_taken_inside_a_round() -> None:
@@ -29,32 +31,35 @@ def test_ratios_are_taken_inside_a_round() -> None:
     assert page.ratio(figures(None), figures(1)) == "?"
 
 
-@pytest.mark.parametrize("name", [name for name in page.SECTIONS if name not in page.PRINTED_ONLY])
-def test_a_new_measurement_replaces_only_its_section(name: str) -> None:
-    section, before = page.SECTIONS[name], page.PAGE.read_text()
-    after = page.fill(before, page.sections(measured_at(12_345), dict.fromkeys(section.parts, ABOUT)))
-    assert after.count(" 12,345 ") == sum(len(group.names) for group in section.groups if group.client != "waits")
-    assert "at commit of this test" in after
-    assert page.fill(after, {name: ""}) == page.fill(before, {name: ""})
-
-
-def test_a_section_waits_for_all_of_its_parts() -> None:
-    assert page.sections(measured_at(1), dict.fromkeys(page.SECTIONS["others"].parts[1:], ABOUT)) == {}
+@pytest.mark.parametrize("part", page.PARTS)
+def test_a_new_measurement_replaces_only_its_sections(part: str) -> None:
+    results = measured_at(12_345, part)
+    sections, after = page.sections(part, results, ABOUT), page_with(part, results)
+    assert all(text in after for text in sections.values())
+    assert "| 12,345" in after
+    assert "Commit: of this test" in after
+    emptied = dict.fromkeys(sections, "")
+    assert page.fill(after, emptied) == page.fill(page.PAGE.read_text(), emptied)
 
 
 def test_the_readme_has_the_figures_of_the_page() -> None:
     readme = page.README.read_text()
-    assert readme == page.fill(readme, {"locks": page.readme_table(page.PAGE.read_text())})
+    assert readme == page.fill(readme, page.readme_tables(page.PAGE.read_text()))
 
 
-def test_a_new_measurement_reaches_every_row_of_the_readme() -> None:
-    after = page.fill(page.PAGE.read_text(), page.sections(measured_at(12_345), dict.fromkeys(page.PARTS, ABOUT)))
-    assert page.readme_table(after).count("| 12,345 | 12,345 |") == len(page.IN_README)
+def test_a_new_measurement_reaches_every_lock_of_the_readme() -> None:
+    after = page_with("locks", measured_at(12_345, "locks"))
+    assert page.readme_locks(after).count("| 12,345 | 12,345 |") == len(page.IN_README)
 
 
-def test_the_ratios_for_tls_divide_by_the_figures_without() -> None:
-    results = {group.key: {"tenure": figures(200), "tenure-tls": figures(150)} for group in page.TLS}
-    assert "| 200 | 150 | **0.75**" in page.tls_section(results)
+def test_the_readme_shows_each_system_at_its_best_load() -> None:
+    results = measured_at(900, "throughput")
+    results["256x1"]["etcd"][0] = figures(900)[0] | {"acquire_per_s": 2000}
+    results["16x256"]["tenure"] = figures(3000)
+    results["16x256"]["etcd"] = figures(None)
+    after = page_with("throughput", results)
+    assert "Failed measurements: 1." in after
+    assert "| tenure | 3,000 | 3,000 |\n| etcd | 2,000 | 900 |" in page.readme_throughput(after)
 
 
 def test_only_a_grant_to_another_process_is_a_handover() -> None:

@@ -9,7 +9,6 @@ import pytest
 import tenure
 from bench.build import run_load
 from bench.group import running_echo, running_group
-from bench.peers import thin
 from tenure.cluster.net.metrics_page import REQUEST_TIMEOUT_S
 from tenure.testing import NodeGroup
 from tests.web.conftest import browser, driver
@@ -40,8 +39,9 @@ def test_acquire_latency_is_a_small_multiple_of_an_echo() -> None:
     found = []
     with running_group() as group, running_echo() as (echo, _):
         for _ in range(ROUNDS_MAX):
-            bare = thin.measure("echo", echo, 1, 0.1)["p50_us"]
-            found.append(thin.measure("tenure", group.leader(), 1, 0.2)["p50_us"] / bare)
+            (bare,) = run_load(echo, 1, 1, [("echo", 100)])
+            (acquire,) = run_load(group.leader(), 1, 1, [("acquire", 200)])
+            found.append(acquire.p50_us / bare.p50_us)
             if found[-1] <= ACQUIRE_IN_ECHOES_MAX:
                 return
     raise AssertionError(f"the ratio of acquire to echo latency was too high in all {ROUNDS_MAX} rounds: {found}")
