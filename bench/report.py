@@ -9,7 +9,6 @@ import platform
 import subprocess
 import sys
 import time
-import time
 from collections.abc import Sequence
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
