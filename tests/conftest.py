@@ -28,6 +28,7 @@ from tests.support.fake_time import repeatable_fake_time as repeatable_fake_time
 from tests.support.postgres import postgres as postgres
 from tests.support.seeds import FIXED_SEED, first_seed
 from tests.support.tiers import pytest_collection_modifyitems as pytest_collection_modifyitems
+from tests.support.tiers import pytest_ignore_collect as pytest_ignore_collect
 
 # Keep the developer's own TENURE_* settings from affecting the commands that the tests start.
 for name in [name for name in os.environ if name.startswith("TENURE_")]:

@@ -19,6 +19,7 @@ def redis(operator: Operator) -> Iterator[Redis]:
         yield server
 
 
+@pytest.mark.quick
 @pytest.mark.usefixtures("redis")
 def test_doctor_finds_a_new_store(operator: Operator) -> None:
     refused = operator.run("status", 2)

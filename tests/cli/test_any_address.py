@@ -27,7 +27,7 @@ def stack() -> Iterator[ExitStack]:
 
 
 @pytest.mark.shows("L8")
-@pytest.mark.parametrize("odd", ["extra", "stale"])
+@pytest.mark.parametrize("odd", [pytest.param("extra", marks=pytest.mark.quick), "stale"])
 def test_commands_describe_a_static_group_through_a_node_that_is_no_member(
     tmp_path: Path, stack: ExitStack, odd: str
 ) -> None:

@@ -45,6 +45,7 @@ def test_a_healthy_group_has_no_findings() -> None:
     assert found({}) == []
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("changes", "severity", "text"),
     [
@@ -130,7 +131,6 @@ def test_doctor_examines_a_real_group(tmp_path: Path) -> None:
         eventually(lambda: command(doctor, tmp_path).stdout.startswith(error), WITHIN_S)
 
 
-@pytest.mark.quick
 def test_remedies_name_a_refusal_and_both_forms_of_a_setting() -> None:
     nodes = dict.fromkeys(ADDRESSES[:2], HEALTHY._replace(peer_refusals={ADDRESSES[2]: "another secret"}))
     text = str([finding for check in CHECKS for finding in check(GroupState(ADDRESSES, nodes, [], voters=3))])

@@ -29,6 +29,7 @@ tenure.serve(coordinator, tenure.leader(coordinator, sys.argv[2])(lambda stop: {
 """
 
 
+@pytest.mark.quick
 def test_elections_are_listed_and_a_leader_steps_down(tenure_group: NodeGroup, tmp_path: Path) -> None:
     def run(*arguments: str) -> subprocess.CompletedProcess[str]:
         return command([*arguments, "--connect", tenure_group.endpoints], tmp_path, timeout_s=90)
@@ -72,7 +73,6 @@ def test_step_down_fails_if_the_work_does_not_stop_in_time(tenure_group: NodeGro
     assert "still holds 'slow' after 1 s" in done.stderr
 
 
-@pytest.mark.quick
 def test_the_details_say_that_the_lease_of_a_killed_leader_expired(fleet: Fleet) -> None:
     fleet.latch("web-1")
     fleet.kill(fleet.leader())

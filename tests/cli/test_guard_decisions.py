@@ -40,7 +40,6 @@ CASES = {
 }
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(("facts", "changes"), CASES.values(), ids=CASES)
 @pytest.mark.shows("I8")
 def test_signals_that_are_due(facts: dict[str, object], changes: dict[int, list[tuple[Recipient, int]]]) -> None:

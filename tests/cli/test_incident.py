@@ -20,7 +20,7 @@ from tests.jobs.support_jobs import crash, kill, states, stepping
 from tests.support import eventually
 from tests.support.losses import open_incident
 
-pytestmark = [pytest.mark.quick, pytest.mark.shows("K13")]
+pytestmark = pytest.mark.shows("K13")
 
 Command = Callable[..., str]
 
@@ -48,6 +48,7 @@ def at_terminal(monkeypatch: pytest.MonkeyPatch, reply: Callable[[], str]) -> No
     monkeypatch.setattr("sys.stdin", terminal())
 
 
+@pytest.mark.quick
 def test_incident_is_shown_and_answered_after_a_question(
     store: tenure.Coordinator, run: Command, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -97,6 +98,7 @@ def test_restore_that_tenure_could_not_see_is_declared(store: tenure.Coordinator
 
 
 @pytest.mark.shows("M19")
+@pytest.mark.quick
 def test_affected_jobs_are_listed_and_their_doubts_resolved_at_once(store: tenure.Coordinator, run: Command) -> None:
     crash(stepping(store, kill), "killed")
     (job := stepping(store, str)).submit_many([("a",), ("b",)])

@@ -121,7 +121,6 @@ def holder_token(coordinator: api.Coordinator, name: str) -> int | None:
     return None if leader is None else int(leader.token)
 
 
-@pytest.mark.quick
 def test_command_gets_lease_variables_and_exit_status_is_returned(locks: Locks) -> None:
     first = locks.run("env", "--", "sh", "-c", "echo $TENURE_NAME $TENURE_TOKEN $TENURE_SLOT; exit 7")
     second = locks.run("env", "--", "sh", "-c", "echo $TENURE_NAME $TENURE_TOKEN $TENURE_SLOT")

@@ -17,8 +17,6 @@ from tenure.core.values import Outcome
 from tenure.electors.leadership.campaign import Preference
 from tenure.runtime.errors import LeaseLostError
 
-pytestmark = pytest.mark.quick
-
 
 class ExpiredLease:
     """A fake lease that expired while ``tenure lock`` was paused, before the command was started."""

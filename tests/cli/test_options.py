@@ -16,8 +16,6 @@ from tenure.cluster.net.secrets import SECRETS_FILE_MAX_BYTES
 from tenure.runtime.errors import UsageError
 from tests.cli.support_cli import environ
 
-pytestmark = pytest.mark.quick
-
 LEASE = Option("--lease-time", "seconds of a lease", seconds(1, 100), 60.0)
 JSON = Option("--json", "print JSON")
 MODE = Option("--mode", "how", str, "fast", choices=("fast", "slow"))

@@ -19,8 +19,6 @@ from tenure.cli.output import LINES_MAX, BackgroundWriter, background_stderr, du
 from tenure.core.plain import plain
 from tests.cli.support_cli import fill
 
-pytestmark = pytest.mark.quick
-
 
 def test_columns_fit_content_and_numbers_are_right_aligned() -> None:
     text = table(("name", "token"), [("a", 5), ("longer", 12345)])

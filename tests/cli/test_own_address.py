@@ -68,7 +68,6 @@ def where_to_listen(config: NodeConfig) -> str:
     return str(asyncio.run(scout.where_to_listen(config.listen)))
 
 
-@pytest.mark.quick
 @pytest.mark.shows("N29")
 @pytest.mark.parametrize(("other", "listen"), [("there:7101", "*:7101"), ("debian:7102", "debian:7101")])
 def test_listen_treats_the_name_of_the_machine_as_peers_does(
@@ -81,13 +80,11 @@ def test_listen_treats_the_name_of_the_machine_as_peers_does(
     assert ("listener.all_interfaces" in caplog.text) == (listen != str(me))
 
 
-@pytest.mark.quick
 def test_listener_is_not_widened_without_a_secret(caplog: pytest.LogCaptureFixture) -> None:
     assert where_to_listen(NodeConfig(Address.parse("debian:7101"), ("there:7101",), insecure=True)) == "debian:7101"
     assert "listener.loopback_only" in caplog.text
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(("me", "listen"), [("here:7101", "here:7101"), ("debian:7101", "*:7101")])
 def test_a_node_listens_where_the_other_machines_reach_it(stack: ExitStack, me: str, listen: str) -> None:
     config = choose(stack, ["gone:7101", "there:7101", me])
@@ -96,13 +93,11 @@ def test_a_node_listens_where_the_other_machines_reach_it(stack: ExitStack, me: 
         config.check()
 
 
-@pytest.mark.quick
 def test_a_machine_that_is_not_listed_is_refused(stack: ExitStack) -> None:
     with pytest.raises(tenure.UsageError, match=r"none of the peers .*cannot look up gone.*--listen"):
         choose(stack, ["gone:7101", "there:7101"])
 
 
-@pytest.mark.quick
 def test_an_address_is_taken_once_even_before_its_node_listens(stack: ExitStack, peers: list[str]) -> None:
     stack.enter_context(socket.create_server(("127.0.0.1", Address.parse(peers[0]).port)))
     assert [choose(stack, peers).address for _ in range(2)] == peers[1:]
@@ -110,13 +105,11 @@ def test_an_address_is_taken_once_even_before_its_node_listens(stack: ExitStack,
         choose(stack, peers)
 
 
-@pytest.mark.quick
 def test_an_address_with_a_default_directory_comes_first(stack: ExitStack, peers: list[str]) -> None:
     Path("tenure-data", peers[2]).mkdir(parents=True)
     assert [choose(stack, peers).address for _ in peers] == [peers[2], *peers[:2]]
 
 
-@pytest.mark.quick
 def test_data_that_was_written_with_listen_never_gets_another_address(stack: ExitStack, peers: list[str]) -> None:
     formed = {peer: peer.encode() for peer in peers}
     for directory, incarnation in (("founder", formed[peers[1]]), ("added", b"later")):

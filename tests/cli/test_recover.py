@@ -38,7 +38,7 @@ from tests.cli.support_backup import GROUP, MEMBERS
 from tests.cli.support_cli import is_one_line
 from tests.support.nodes import free_ports
 
-pytestmark = [pytest.mark.quick, pytest.mark.usefixtures("restore_logging")]
+pytestmark = pytest.mark.usefixtures("restore_logging")
 
 
 def write_survivor(env: RealEnv, directory: Path) -> None:
@@ -53,6 +53,7 @@ def write_survivor(env: RealEnv, directory: Path) -> None:
     storage.close()
 
 
+@pytest.mark.quick
 def test_recover_is_dry_run_without_yes(
     tmp_path: Path, env: RealEnv, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -103,6 +104,7 @@ def test_log_that_conflicts_with_snapshot_is_not_recovered(
     assert result["wait"] < 8.0, "a lease from a discarded entry must not extend the wait"
 
 
+@pytest.mark.quick
 def test_recover_with_peers_saves_state_for_other_nodes(
     tmp_path: Path, env: RealEnv, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -123,6 +125,7 @@ def test_recover_with_peers_saves_state_for_other_nodes(
     )
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("longest", [(), ("--longest-lease", "700.25")])
 def test_suggested_restore_command_gives_same_cluster_id(
     longest: tuple[str, ...],
@@ -261,7 +264,6 @@ def test_node_refuses_to_start_after_interrupted_recover(
     assert is_untouched(directory)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(("end", "empty"), [("", False), ("/", False), ("", True)])
 @pytest.mark.shows("I8")
 def test_join_and_restore_refuse_after_interrupted_recover(
@@ -380,7 +382,6 @@ def test_node_does_not_run_on_directory_that_recover_moved_away(
     assert snapshot_of(env, directory) == 4
 
 
-@pytest.mark.full
 def test_log_of_a_newer_release_is_not_recovered(env: RealEnv) -> None:
     """Skipping its entries could lose a lease that is still held."""
     newer = bytes([FORMAT_LEVEL + 1]) + batch_of(pack([8]), 3, 0)[1:]

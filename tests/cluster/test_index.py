@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import pytest
-
 import tenure
 from tenure.core.index import RESERVATION_S
 from tenure.testing import FakeCoordinator
@@ -27,7 +25,6 @@ def test_new_leader_serves_the_index_and_wakes_clients(tmp_path: Path) -> None:
             client.wait_for("list")
 
 
-@pytest.mark.quick
 def test_manual_clock_ends_a_reservation() -> None:
     with FakeCoordinator() as coordinator:
         client = Client(coordinator, "jobs/")

@@ -92,7 +92,6 @@ def test_unreachable_peer_raises_unavailable() -> None:
 
 
 @pytest.mark.shows("H7")
-@pytest.mark.quick
 def test_one_node_under_two_names_is_refused() -> None:
     with pytest.raises(tenure.UsageError, match=r"127\.0\.0\.1:7101 and localhost:7101 are the same node"):
         tenure.join("127.0.0.1:7101", ["localhost:7101", "localhost:7102"])

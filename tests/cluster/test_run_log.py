@@ -8,8 +8,6 @@ import pytest
 
 from tests.cluster.support_run_log import Run, RunLog, check_runs, read_runs
 
-pytestmark = pytest.mark.quick
-
 
 @pytest.mark.shows("I1", "I2")
 def test_runs_one_after_the_other_are_good() -> None:

@@ -144,7 +144,7 @@ _ON_EMBEDDED = {
 # To a backend, the forms differ only in how calls are cancelled, so only ``local`` runs every form in every file.
 _ASYNCIO_EVERYWHERE = ("test_cancellation.py", "test_watch.py")
 # These files test the code above the backend, so the quick tier does not repeat them on a store.
-_ELECTOR_FILES = ("test_cancellation.py", "test_listeners.py", "test_rules.py")
+_ELECTOR_FILES = ("test_listeners.py", "test_rules.py")
 
 
 @pytest.fixture(params=["blocking", "asyncio"])
@@ -161,7 +161,7 @@ def make_form(which: str, loop: asyncio.AbstractEventLoop) -> Form:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Deselect the combinations of backend and form that are unsupported or redundant, and mark the quick ones."""
+    """Deselect the combinations of backend and form that are unsupported or redundant, and mark the slow ones."""
     deselected = set()
     for item in items:
         params = getattr(getattr(item, "callspec", None), "params", {})
@@ -170,8 +170,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         kind, form = params["pair"], params.get("form", "")
         if not _is_supported(item, kind, form) or _is_redundant(item.path.name, kind, form):
             deselected.add(item)
-        elif _is_quick(item.path.name, kind, form):
-            item.add_marker(pytest.mark.quick)
+        elif not _may_be_quick(item.path.name, kind, form):
+            item.add_marker(pytest.mark.full)
     config.hook.pytest_deselected(items=list(deselected))
     items[:] = [item for item in items if item not in deselected]
 
@@ -198,7 +198,7 @@ def _is_redundant(file: str, kind: str, form: str) -> bool:
     return form not in ("", "blocking", "strategic-blocking")
 
 
-def _is_quick(file: str, kind: str, form: str) -> bool:
+def _may_be_quick(file: str, kind: str, form: str) -> bool:
     if kind == "local":
         return form in ("", "asyncio") or (file == "test_rules.py" and form in ("future", "thread"))
     if kind == "memory":

@@ -76,7 +76,6 @@ def test_call_is_cancelled_even_if_action_ignores_cancellation(
 
 @cancellable_forms
 @pytest.mark.shows("rule 7")
-@pytest.mark.quick
 def test_lost_lease_cancels_action(tenure_fake: FakeCoordinator, form: Form, name: str) -> None:
     work = Work()
     call = form.start(tenure_fake, name, work, result=True, lease_time=10)
@@ -94,7 +93,6 @@ def test_lost_lease_cancels_action(tenure_fake: FakeCoordinator, form: Form, nam
 
 @cancellable_forms
 @pytest.mark.shows("rule 7", "D4")
-@pytest.mark.quick
 def test_result_is_lease_lost_even_if_action_ignores_cancellation(
     tenure_fake: FakeCoordinator, form: Form, name: str
 ) -> None:
@@ -109,7 +107,6 @@ def test_result_is_lease_lost_even_if_action_ignores_cancellation(
 
 @cancellable_forms
 @pytest.mark.shows("rule 7")
-@pytest.mark.quick
 def test_on_lost_signal_does_not_cancel_action(tenure_fake: FakeCoordinator, form: Form, name: str) -> None:
     work = Work()
     call = form.start(tenure_fake, name, work, result=True, lease_time=10, on_lost="signal")
@@ -121,7 +118,6 @@ def test_on_lost_signal_does_not_cancel_action(tenure_fake: FakeCoordinator, for
 
 
 @pytest.mark.shows("rule 7")
-@pytest.mark.quick
 def test_lost_lease_cancels_leading_block(tenure_fake: FakeCoordinator, aio: Asyncio, name: str) -> None:
     work = Work()
     call = aio.start_leading(tenure_fake, name, work, lease_time=10)

@@ -14,6 +14,8 @@ from tests.contract.support_forms import TIMEOUT_S, ThreadCall
 from tests.strategic.support import candidate_ids, standing
 from tests.support import eventually
 
+pytestmark = pytest.mark.quick
+
 
 def test_candidate_is_visible_to_all_clients_until_it_closes(pair: CoordinatorPair, name: str) -> None:
     name = name.ljust(NAME_MAX_BYTES, "x")

@@ -16,6 +16,8 @@ from tests.contract.conftest import CoordinatorPair
 from tests.contract.support_forms import Call, Form, Work
 from tests.support import eventually
 
+pytestmark = pytest.mark.quick
+
 
 def started(form: Form, coordinator: Any, name: str, **options: Any) -> tuple[Call, Work]:
     work = Work()
@@ -109,7 +111,6 @@ def test_client_with_lower_limit_is_skipped_until_enough_leaders_release(
     assert isinstance(ended(started(form, pair.other, name, max_leaders=1))[0], Elected)
 
 
-@pytest.mark.quick
 def test_auto_extend_holds_every_slot_past_its_lease_time(tenure_fake: FakeCoordinator, form: Form, name: str) -> None:
     runs = [started(form, tenure_fake, name, max_leaders=2, lease_time=10, auto_extend=True) for _ in range(2)]
     tenure_fake.clock.advance(30)
@@ -119,7 +120,6 @@ def test_auto_extend_holds_every_slot_past_its_lease_time(tenure_fake: FakeCoord
 
 
 @pytest.mark.shows("F2", "rule 7")
-@pytest.mark.quick
 def test_losing_one_slot_does_not_affect_other_holders(tenure_fake: FakeCoordinator, form: Form, name: str) -> None:
     kept = started(form, tenure_fake, name, max_leaders=2)
     work = Work(ignore_cancel=True)

@@ -17,6 +17,8 @@ from tests.contract.support_forms import TIMEOUT_S, Form, LoopThread
 from tests.contract.support_latch import CallbackLog, Latch
 from tests.support import eventually
 
+pytestmark = pytest.mark.quick
+
 
 class LatchFactory:
     def __init__(self, form: str, loop: asyncio.AbstractEventLoop) -> None:
@@ -61,7 +63,6 @@ def test_second_latch_takes_over_when_leader_closes(pair: CoordinatorPair, make_
     assert one.do("wait", 0) is False
 
 
-@pytest.mark.quick
 def test_latch_renews_its_lease(tenure_fake: FakeCoordinator, make_latch: LatchFactory, name: str) -> None:
     log = CallbackLog()
     latch = make_latch(tenure_fake, name, log, lease_time=10)

@@ -21,6 +21,8 @@ from tests.contract.support_forms import TIMEOUT_S, Form
 from tests.support import eventually
 from tests.support.real_time import wait_for_renewal
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.mark.shows("B6")
 def test_free_lease_is_granted_immediately(pair: CoordinatorPair, form: Form, name: str) -> None:
@@ -74,7 +76,6 @@ def test_grant_log_names_previous_holder(
     eventually(lambda: logged_grants(caplog, name) == ["", "after=completed previous=web-3"], TIMEOUT_S)
 
 
-@pytest.mark.quick
 def test_grant_log_says_that_previous_lease_expired(
     tenure_fake: FakeCoordinator, form: Form, name: str, caplog: pytest.LogCaptureFixture
 ) -> None:

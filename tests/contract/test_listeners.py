@@ -14,6 +14,8 @@ from tests.contract.conftest import FORMS, STRATEGIC_FORMS, CoordinatorPair
 from tests.contract.support_forms import Form, Work
 from tests.support import eventually
 
+pytestmark = pytest.mark.quick
+
 every_form = pytest.mark.parametrize("form", FORMS + STRATEGIC_FORMS, indirect=True)
 
 Received = tuple[str, ElectionEvent]
@@ -87,7 +89,6 @@ def test_contention_emits_skipped(pair: CoordinatorPair, form: Form, name: str) 
 
 @every_form
 @pytest.mark.shows("rule 7")
-@pytest.mark.quick
 def test_lost_event_arrives_before_action_finishes(tenure_fake: FakeCoordinator, form: Form, name: str) -> None:
     listener, work = RecordingListener(), Work(ignore_cancel=True)
     call = form.start(tenure_fake, name, work, result=True, listeners=[listener], lease_time=10)

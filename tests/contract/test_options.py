@@ -26,7 +26,6 @@ def test_min_lease_time_keeps_name_occupied_after_lease_is_released(
     assert work.lease.confidence == "lost"
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("form", EVERY_FORM, indirect=True)
 def test_auto_extend_holds_past_the_lease_time(tenure_fake: FakeCoordinator, form: Form, name: str) -> None:
     work = Work()

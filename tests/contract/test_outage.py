@@ -37,7 +37,6 @@ def majority_lost(group: NodeGroup, coordinator: tenure.Coordinator) -> Iterator
 
 
 @pytest.mark.shows("rule 6")
-@pytest.mark.quick
 def test_connect_to_closed_port_raises_unavailable() -> None:
     (port,) = free_ports(1)
     with pytest.raises(Unavailable, match=f"127.0.0.1:{port}"):
@@ -85,7 +84,6 @@ def test_assert_leader_with_verify_fails_without_majority(group: NodeGroup, name
 
 
 @pytest.mark.shows("A4")
-@pytest.mark.quick
 def test_lease_survives_raft_leader_crash(group: NodeGroup, form: Form, name: str) -> None:
     group.start()
     work = Work()

@@ -15,6 +15,8 @@ from tests.contract.conftest import CoordinatorPair
 from tests.contract.support_forms import Asyncio, Form
 from tests.support import eventually
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.mark.shows("E16")
 def test_writes_are_visible_to_other_clients(pair: CoordinatorPair, form: Form, name: str) -> None:

@@ -19,7 +19,7 @@ from tests.contract.conftest import FORMS, STORES, CoordinatorPair
 from tests.contract.support_forms import Form, Work, lost
 from tests.support import eventually
 
-pytestmark = pytest.mark.parametrize("pair", ["embedded", "client", *STORES], indirect=True)
+pytestmark = [pytest.mark.quick, pytest.mark.parametrize("pair", ["embedded", "client", *STORES], indirect=True)]
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from tests.contract.support_forms import Form, Work, lost
 from tests.support import eventually
 from tests.support.real_time import patient_holder_lookup as patient_holder_lookup
 
-pytestmark = pytest.mark.parametrize("form", [*FORMS, *STRATEGIC_FORMS], indirect=True)
+pytestmark = [pytest.mark.quick, pytest.mark.parametrize("form", [*FORMS, *STRATEGIC_FORMS], indirect=True)]
 
 
 class Broken(Exception):
@@ -129,7 +129,6 @@ def test_lease_is_released_after_base_exception(pair: CoordinatorPair, form: For
 
 
 @pytest.mark.shows("rule 7")
-@pytest.mark.quick
 def test_expired_lease_returns_lease_lost_or_raises(tenure_fake: FakeCoordinator, form: Form, name: str) -> None:
     work, plain, error = Work(ignore_cancel=True), Work(ignore_cancel=True), Broken("late")
     call = form.start(tenure_fake, name, work, result=True, lease_time=10)
@@ -147,7 +146,6 @@ def test_expired_lease_returns_lease_lost_or_raises(tenure_fake: FakeCoordinator
 
 
 @pytest.mark.shows("rule 7", "I8")
-@pytest.mark.quick
 def test_holder_is_notified_before_successor_is_granted(tenure_fake: FakeCoordinator, form: Form, name: str) -> None:
     first, second = Work(ignore_cancel=True), Work()
     running = form.start(tenure_fake, name, first, result=True, lease_time=10)
@@ -216,7 +214,6 @@ def test_leading_propagates_exception_and_releases(pair: CoordinatorPair, form: 
     assert form.is_free(pair.other, name)
 
 
-@pytest.mark.quick
 def test_leading_raises_if_lease_was_lost(tenure_fake: FakeCoordinator, form: Form, name: str) -> None:
     work = Work(ignore_cancel=True)
     call = form.start_leading(tenure_fake, name, work, lease_time=10)

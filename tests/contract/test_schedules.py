@@ -14,6 +14,8 @@ from tests.contract.conftest import CoordinatorPair
 from tests.contract.support_forms import Asyncio, Form
 from tests.support import eventually
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture
 def name(name: str) -> str:

@@ -17,7 +17,7 @@ from tests.contract.support_forms import Form
 
 STEP_S = 15.0
 
-pytestmark = pytest.mark.needs("watches")
+pytestmark = [pytest.mark.quick, pytest.mark.needs("watches")]
 
 
 def next_events(form: Form, watch: Any, count: int) -> list[Any]:
@@ -94,7 +94,6 @@ def test_sequence_numbers_match_across_clients_and_allow_resuming(pair: Coordina
 
 
 @pytest.mark.shows("D9")
-@pytest.mark.quick
 def test_expired_and_vacated_events_include_lease_name(tenure_fake: FakeCoordinator, form: Form, name: str) -> None:
     watch = form.call(tenure_fake, "watch", name, extended=True)
     form.acquire(tenure_fake, f"{name}/over", lease_time=2)

@@ -20,8 +20,6 @@ import tenure.types
 from tenure.electors.runs import tasks
 from tests.support.nodes import free_ports
 
-pytestmark = pytest.mark.quick
-
 
 def test_join_connect_and_local_return_async_coordinators() -> None:
     async def lead(coordinator: tenure.types.AsyncCoordinator) -> str:
@@ -144,7 +142,6 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     "first",
     [
@@ -175,7 +172,6 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.full
 def test_blocking_join_on_event_loop_suggests_aio_join() -> None:
     command = [sys.executable, "-c", JOINING.format(port=free_ports(1)[0])]
     done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60)

@@ -17,8 +17,6 @@ from tenure.core import arguments
 from tenure.core.limits import METADATA_MAX_BYTES
 from tenure.runtime.errors import UsageError
 
-pytestmark = pytest.mark.quick
-
 
 @pytest.mark.parametrize("name", ["a", "A-1_b:c./d", "0", "x" * 255, "job/1", "job-1", "a:b"])
 def test_good_names(name: str) -> None:

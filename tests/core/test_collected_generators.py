@@ -17,8 +17,6 @@ from tenure._coordinator import Coordinator
 from tests.cluster.client.support import counts
 from tests.support import eventually
 
-pytestmark = pytest.mark.quick
-
 NAMES = ("a", "b")
 
 

@@ -15,8 +15,6 @@ from tenure._connect_raft import raft_of
 from tenure._coordinator import Coordinator
 from tests.support import eventually
 
-pytestmark = pytest.mark.quick
-
 WITHIN_S = 10.0
 
 
@@ -112,7 +110,6 @@ def test_interrupted_close_still_stops_io_thread(give_up: Callable[[Coordinator]
     opened.close()
 
 
-@pytest.mark.full
 @pytest.mark.shows("D3")
 def test_close_timeout_unblocks_concurrent_close(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tenure.core.shutdown.FLUSH_S", 0.0)

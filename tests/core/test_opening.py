@@ -16,8 +16,6 @@ import tenure
 from tenure.integrations._environment import connect_as_configured
 from tests.support.nodes import free_ports
 
-pytestmark = pytest.mark.quick
-
 
 @pytest.fixture(params=["local", "connect to local", "connect to a store", "connect to a node", "join"])
 def start(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Callable[..., Any]]:

@@ -18,8 +18,6 @@ from tests.support.nodes import free_ports
 from tests.support.project_files import ROOT, files, module_of, read
 from tests.support.pyright import rejected_lines
 
-pytestmark = pytest.mark.quick
-
 
 def modules_with_examples() -> list[str]:
     return [module_of(name) for name in files("cluster", "src") if ">>> " in read(name)]
@@ -49,7 +47,6 @@ def test_dir_lists_the_exported_names() -> None:
     assert dir(tenure) == sorted(vars(tenure)["__all__"])
 
 
-@pytest.mark.full
 def test_library_works_without_the_raft_backend() -> None:
     script = """
 import importlib, pkgutil, sys
@@ -77,7 +74,6 @@ with plain() as coordinator:
     assert found.stdout == "[1, 1]\nmembers is not supported on a plain backend\n"
 
 
-@pytest.mark.full
 @pytest.mark.shows("N6")
 def test_pyright_finds_the_public_names_after_import_tenure(tmp_path: Path) -> None:
     names = ["jobs.Run", "errors.LossReason", "types.Record", "strategic.Strategy", "observe.History", "fencing.fence"]
@@ -98,7 +94,6 @@ def test_aio_connect_and_join_match_blocking_signatures() -> None:
         assert inspect.signature(async_version).parameters == inspect.signature(blocking).parameters
 
 
-@pytest.mark.full
 def test_the_raft_engine_is_imported_only_when_a_node_starts() -> None:
     script = "import sys, tenure\nwith tenure.local() as c, c.acquire('job'): print('pysyncobj' in sys.modules)"
     found = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True, timeout=60)

@@ -4,14 +4,10 @@ from __future__ import annotations
 
 import re
 
-import pytest
-
 from tests.docs.markdown import blocks, markdown_files, typed
 from tests.docs.not_run import BEGINNINGS
 from tests.docs.support_pages import PAGES
 from tests.support.project_files import files, read
-
-pytestmark = pytest.mark.quick
 
 CALL = re.compile(r'\btyped\("([^"]+)", "([^"]+)"\)')
 BLOCKS = [block for page in sorted(markdown_files()) if page.startswith(("README", "docs/")) for block in blocks(page)]

@@ -72,7 +72,6 @@ def secrets(tmp_path: Path) -> Path:
     return path
 
 
-@pytest.mark.quick
 def test_systemd_unit_commands_parse(secrets: Path) -> None:
     found = list(commands_of_units())
     assert {words[0] for _, words, _ in found} == {"node", "lock"}
@@ -80,7 +79,6 @@ def test_systemd_unit_commands_parse(secrets: Path) -> None:
         accept(*command, secrets)
 
 
-@pytest.mark.quick
 def test_compose_commands_parse(secrets: Path) -> None:
     found = list(commands_of_compose())
     assert [words[0] for _, words, _ in found] == ["node", "node", "node", "status"]
@@ -88,14 +86,12 @@ def test_compose_commands_parse(secrets: Path) -> None:
         accept(*command, secrets)
 
 
-@pytest.mark.quick
 def test_kubernetes_command_parses(secrets: Path) -> None:
     (container,) = stateful_set()["spec"]["template"]["spec"]["containers"]
     words = [word.replace("$(POD_NAME)", "tenure-0") for word in container["args"]]
     accept("tenure.yaml", words, {each["name"]: each.get("value", "") for each in container["env"]}, secrets)
 
 
-@pytest.mark.quick
 def test_containerfile_copies_existing_files() -> None:
     copied = re.findall(r"^COPY (.+) \S+$", read("deploy/Containerfile"), re.MULTILINE)
     assert copied
@@ -113,7 +109,6 @@ def test_systemd_accepts_the_unit(name: str, tmp_path: Path) -> None:
     assert (result.returncode, result.stderr) == (0, "")
 
 
-@pytest.mark.quick
 def test_kubernetes_manifests_are_consistent() -> None:
     kinds = {each["kind"]: each for name in MANIFESTS for each in documents(name)}
     nodes, service, budget = stateful_set()["spec"], kinds["Service"], kinds["PodDisruptionBudget"]["spec"]

@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import ast
 
-import pytest
-
 from tests.docs.markdown import rows
 from tests.support.project_files import files, nodes
 
 
-@pytest.mark.quick
 def test_documented_waiting_reasons_exist() -> None:
     texts = [
         node.value

@@ -78,7 +78,6 @@ def test_election_runs_with_the_production_line_and_a_strategy(tmp_path: Path) -
         the_one_of([reader.start(as_replica("python leader.py", number)) for number in (1, 2, 3)], "leader.elected")
 
 
-@pytest.mark.quick
 def test_the_same_line_starts_three_nodes_which_keep_their_data(tmp_path: Path) -> None:
     line = "exec " + typed("README.md", "python -m cluster node")
     with Reader(tmp_path) as reader:

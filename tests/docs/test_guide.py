@@ -43,13 +43,11 @@ def stop(replica: Terminal) -> None:
     assert replica.process.wait(120) == 0
 
 
-@pytest.mark.quick
 def test_code_in_the_guide_is_the_code_of_the_example() -> None:
     source = APP + read("deploy/embedded/test_app.py")
     assert [name for name, code in EXAMPLES.items() if code not in source] == ["release"]
 
 
-@pytest.mark.quick
 def test_manifests_fit_the_service() -> None:
     image = variables("\n".join(re.findall(r"^ENV (.+)", IMAGE, re.MULTILINE)))
     (copied,) = re.findall(r"^COPY (.+) \S+$", IMAGE, re.MULTILINE)
@@ -73,7 +71,6 @@ def test_manifests_fit_the_service() -> None:
     assert f":{image['PORT']}{routes['readyz']}'" in service["healthcheck"]["test"][-1]
 
 
-@pytest.mark.quick
 def test_secrets_and_keys_stay_private_when_they_are_changed(tmp_path: Path) -> None:
     needs("openssl")
     with Reader(tmp_path) as reader:

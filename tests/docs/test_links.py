@@ -15,8 +15,6 @@ from tenure.cli.main import COMMANDS, actions_of, make_parser
 from tests.docs.markdown import anchors, blocks, examples, links, markdown_files
 from tests.support.project_files import ROOT, read
 
-pytestmark = pytest.mark.quick
-
 COMMAND_LINE = re.compile(r"(?:python -m (?:cluster|tenure)|\{prog\}|^ *tenure) ([\w-]+)([^\n]*)", re.MULTILINE)
 NODE_OPTIONS = re.compile(r"NodeGroup\([^)]*options=(\[[^\]]*\])")
 

@@ -12,8 +12,6 @@ from tests.docs.markdown import at_ports, examples
 from tests.docs.support_pages import PRINTED
 from tests.support.nodes import free_ports
 
-pytestmark = pytest.mark.quick
-
 
 @pytest.mark.parametrize("page", PRINTED)
 def test_every_example_is_covered(page: str) -> None:
@@ -22,7 +20,6 @@ def test_every_example_is_covered(page: str) -> None:
     assert set(examples(f"docs/{page}.md")) - elsewhere == set(PRINTED[page])
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(("page", "name"), [(page, name) for page, programs in PRINTED.items() for name in programs])
 def test_example_output(
     page: str, name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch

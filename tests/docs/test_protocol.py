@@ -5,16 +5,12 @@ from __future__ import annotations
 import dataclasses
 import re
 
-import pytest
-
 from tenure.cluster._table import LeaseTable
 from tenure.cluster.client.rows import Row
 from tenure.cluster.protocol.codes import Event, LimitCode, Op, Status
 from tenure.cluster.protocol.operations import ARGUMENTS
 from tests.ext.table.table_client import TableClient, acquire, ident
 from tests.support.project_files import read
-
-pytestmark = pytest.mark.quick
 
 PAGE = read("docs/protocol.md")
 # Matches "NAME | `[code, argument, …]`" and "NAME `[code, argument, …]`".

@@ -32,7 +32,6 @@ def test_rejected_run_waits_for_retry_after(tmp_path: Path) -> None:
         eventually(lambda: sorted(shop.stripe.emails) == shop.customers, 90, "the address is copied")
 
 
-@pytest.mark.quick
 @pytest.mark.shows("O23")
 @pytest.mark.parametrize("program", [PROGRAM, examples("docs/jobs/billing.md")["jobs"]], ids=["addresses", "billing"])
 def test_printed_jobs_stay_within_the_rate_limit_of_stripe(program: str) -> None:

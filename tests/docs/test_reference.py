@@ -7,14 +7,10 @@ import importlib
 import pkgutil
 import re
 
-import pytest
-
 import tenure
 from tenure.cli.main import COMMANDS
 from tests.docs.markdown import markdown_files, rows
 from tests.support.project_files import ROOT, files, nodes, read
-
-pytestmark = pytest.mark.quick
 
 LEVELS = frozenset({"debug", "info", "warning", "warning_once", "error", "exception", "critical"})
 EVENT = re.compile(r"([a-z]+(?:[._][a-z_-]+)+)")

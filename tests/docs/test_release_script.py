@@ -11,8 +11,6 @@ import pytest
 
 from tests.support.project_files import ROOT
 
-pytestmark = pytest.mark.quick
-
 ID = "0a" * 16
 OLD = {"old-1": "running", "old-2": "running", "old-3": "running"}
 NEW = {"new-4": "running", "new-5": "running", "new-6": "running"}

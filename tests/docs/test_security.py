@@ -5,8 +5,6 @@ from __future__ import annotations
 import stat
 from pathlib import Path
 
-import pytest
-
 from tenure.cluster.net.secrets import SECRET_MIN_BYTES, parse_secrets
 from tenure.cluster.protocol import limits
 from tests.docs.markdown import examples, typed
@@ -24,7 +22,6 @@ def check_files(tmp_path: Path) -> None:
     assert [secrets["operator"].named(role) for role in ("peer", "client", "admin")] == [False, True, True]
 
 
-@pytest.mark.quick
 def test_documented_limits_are_the_real_ones() -> None:
     page = read("docs/security.md")
     for text in (

@@ -53,13 +53,11 @@ PROGRAMS = [
 ]
 
 
-@pytest.mark.quick
 def test_page_lists_every_example() -> None:
     found = {path.stem for path in (ROOT / "docs" / "examples").glob("*.py")} - {"stage"}
     assert found == {Path(program).stem for program in PROGRAMS} == set(PRINTED)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_example_prints_expected_output(program: str) -> None:
     done = subprocess.run(

@@ -177,7 +177,6 @@ def test_documented_unit_test_passes_without_server(tmp_path: Path) -> None:
         assert not shop.stripe.requests
 
 
-@pytest.mark.quick
 def test_docs_list_every_state_and_problem_kind() -> None:
     page, diagram = read("docs/jobs.md") + read("docs/monitoring.md"), read("docs/images/run-states.svg")
     assert [

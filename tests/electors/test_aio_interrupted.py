@@ -18,8 +18,6 @@ from tests.core.support_interrupts import TimeLimitError, interrupted_at
 from tests.electors.stub_coordinator import StubCoordinator
 from tests.electors.support_tasks import raising, spin_loop, waiting
 
-pytestmark = pytest.mark.quick
-
 
 @pytest.fixture(autouse=True)
 def collected() -> Iterator[None]:
@@ -155,7 +153,6 @@ def test_system_exit_stops_loop_and_releases_lease() -> None:
         assert not coordinator.held
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("latch", [True, False])
 @pytest.mark.shows("rule 4")
 def test_closed_coroutine_stops_latch_or_schedule_without_awaiting(latch: bool) -> None:

@@ -14,8 +14,6 @@ import pytest
 from tenure.electors.callables import check_async, check_returned, check_sync, not_a_future, not_awaitable
 from tenure.runtime.errors import UsageError
 
-pytestmark = pytest.mark.quick
-
 
 def plain(value: int = 0) -> int:
     return value

@@ -17,8 +17,6 @@ from tenure.electors.runs.tasks import AsyncLeaderElector
 from tenure.types import Extended
 from tests.electors.stub_coordinator import StubCoordinator
 
-pytestmark = pytest.mark.quick
-
 
 def elector() -> tuple[Any, LeaderElector]:
     coordinator: Any = StubCoordinator()

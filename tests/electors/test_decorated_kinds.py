@@ -19,8 +19,6 @@ from tenure.electors.runs.tasks import AsyncLeaderElector, AsyncLeaderGroupElect
 from tests.electors.stub_coordinator import StubCoordinator
 from tests.electors.support_decorated import OUTAGES, outage, seen
 
-pytestmark = pytest.mark.quick
-
 
 @pytest.fixture
 def coordinator() -> Any:

@@ -16,8 +16,6 @@ from tenure.electors.options import ElectionOptions
 from tenure.electors.runs.tasks import AsyncLeaderElector, AsyncLeaderGroupElector
 from tenure.runtime.errors import UsageError
 
-pytestmark = pytest.mark.quick
-
 
 def test_default_values() -> None:
     assert dataclasses.asdict(ElectionOptions()) == {

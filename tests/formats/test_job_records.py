@@ -25,7 +25,7 @@ from tenure.runtime.steps import without_loop
 from tests.formats.job_samples import RUN, SAMPLES, stored
 from tests.support import eventually
 
-pytestmark = [pytest.mark.quick, pytest.mark.shows("J3")]
+pytestmark = pytest.mark.shows("J3")
 
 ADVICE = "open runs depend on these: see 'Change a format' in docs/contributing.md"
 

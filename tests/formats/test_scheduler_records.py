@@ -8,7 +8,7 @@ import pytest
 
 import tenure
 
-pytestmark = [pytest.mark.quick, pytest.mark.shows("J3")]
+pytestmark = pytest.mark.shows("J3")
 
 NOON = datetime(2027, 1, 1, 12, tzinfo=timezone.utc)
 

@@ -25,8 +25,6 @@ pytest.importorskip("starlette")
 
 from tenure.integrations.starlette import Tenure
 
-pytestmark = pytest.mark.quick
-
 
 @pytest.fixture(autouse=True)
 def no_setting(monkeypatch: pytest.MonkeyPatch) -> None:

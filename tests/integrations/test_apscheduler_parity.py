@@ -22,7 +22,7 @@ from tenure.integrations._run_claims import RunClaims
 from tests.support import eventually
 
 # Older APScheduler releases import modules that newer setuptools releases deprecate.
-pytestmark = [pytest.mark.quick, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
+pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 pytest.importorskip("apscheduler")
 pytest.importorskip("sqlalchemy")
 time_machine = pytest.importorskip("time_machine")
@@ -244,6 +244,7 @@ def test_scheduler_behaves_like_plain_apscheduler(
     assert not [line for line in caplog.records if line.levelno >= logging.WARNING and line.name.startswith("tenure")]
 
 
+@pytest.mark.quick
 @pytest.mark.shows("J14")
 @pytest.mark.parametrize("kind", ["Background", "AsyncIO"])
 def test_next_leader_does_not_repeat_in_memory_jobs(kind: str, clock: Any, tmp_path: Path) -> None:

@@ -302,6 +302,7 @@ def test_development_setup_uses_project_database_and_time_zone(project: Path) ->
             assert coordinator.state("prices").leader is None
 
 
+@pytest.mark.quick
 def test_documented_unit_tests_pass_without_touching_real_records(project: Path) -> None:
     more = "\n    def test_database(self):\n        import wsgi\n        self.assertTrue(reorder.submit('a'))\n"
     (project / "shop" / "tests.py").write_text(FILES["tests"] + more)

@@ -31,7 +31,6 @@ def run_program(database: dict[str, object], store: str, prelude: str = "") -> N
     assert "Ran 14 tests" in ended.stderr
 
 
-@pytest.mark.quick
 def test_transactions_on_sqlite(tmp_path: Path) -> None:
     run_program({"ENGINE": "django.db.backends.sqlite3", "NAME": str(tmp_path / "shop.db")}, "local")
 

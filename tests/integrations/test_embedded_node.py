@@ -154,7 +154,6 @@ def test_command_under_a_lock_reads_the_same_settings(project: Path, tenure_grou
         assert "stock imported" in servers.run("python manage.py tenure lock outer -- python manage.py import_stock")
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
@@ -178,7 +177,6 @@ def test_discover_without_listen_is_a_client(tenure_group: NodeGroup) -> None:
             assert len(coordinator.members.list()) == 3
 
 
-@pytest.mark.quick
 @pytest.mark.shows("M26")
 @pytest.mark.parametrize("target", ["local", "sqlite:///tenure.db", "127.0.0.1:1"])
 @pytest.mark.parametrize("key", ["LISTEN", "DISCOVER", "PEERS"])
@@ -193,7 +191,6 @@ def test_settings_that_name_two_backends_are_refused(target: str, key: str) -> N
                     use(settings)
 
 
-@pytest.mark.quick
 @pytest.mark.shows("M26")
 @pytest.mark.parametrize("variable", ["TENURE_LISTEN", "TENURE_DISCOVER", "TENURE_PEERS"])
 def test_clients_and_commands_refuse_two_backends(variable: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -208,7 +205,6 @@ def test_clients_and_commands_refuse_two_backends(variable: str, monkeypatch: py
     assert parser.finish(parser.parse_args(["--connect", "127.0.0.1:1"])).connect == ("127.0.0.1:1",)
 
 
-@pytest.mark.quick
 @pytest.mark.shows("M26")
 def test_local_warns_once(caplog: pytest.LogCaptureFixture) -> None:
     check({"CONNECT": "local"})
@@ -217,7 +213,6 @@ def test_local_warns_once(caplog: pytest.LogCaptureFixture) -> None:
     assert caplog.text.count("coordinates only this process") == 1
 
 
-@pytest.mark.quick
 @pytest.mark.shows("M26")
 def test_client_of_two_groups_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TENURE_DISCOVER", "127.0.0.1:1")

@@ -81,7 +81,6 @@ def test_command_that_only_loads_the_application_starts_no_work(line: str, tmp_p
     assert not (tmp_path / "tenure.db").exists()
 
 
-@pytest.mark.quick
 def test_work_that_is_declared_after_the_start_is_refused(tmp_path: Path) -> None:
     late = (
         "import flask, tenure.integrations.flask as f\njobs = f.Tenure(flask.Flask('a'))\n"

@@ -24,6 +24,7 @@ def test_django(tmp_path: Path) -> None:
     assert ended.returncode == 0, ended.stderr[-3000:]
 
 
+@pytest.mark.quick
 def test_flask() -> None:
     flask, orm = pytest.importorskip("flask"), pytest.importorskip("sqlalchemy.orm")
     from tenure.integrations.flask import Tenure

@@ -20,8 +20,6 @@ from tenure.testing import FakeCoordinator
 from tests.support import eventually
 from tests.support.losses import declare_restore
 
-pytestmark = pytest.mark.quick
-
 
 class Beat:
     def __init__(self, coordinator: tenure.Coordinator) -> None:

@@ -213,7 +213,6 @@ def test_server_that_is_stopped_while_it_starts_begins_no_work(
         assert ("shared_node.started" in servers.log()) == (slow == "handler")
 
 
-@pytest.mark.quick
 def test_handler_is_chained_and_restored_in_each_lifespan(tenure_local: tenure.Coordinator, stack: ExitStack) -> None:
     received: list[int] = []
     background = Tenure()
@@ -237,7 +236,6 @@ def test_handler_is_chained_and_restored_in_each_lifespan(tenure_local: tenure.C
     assert received == [signal.SIGTERM] * 2
 
 
-@pytest.mark.quick
 @pytest.mark.shows("N20")
 def test_node_begins_to_close_while_the_event_loop_is_blocked(tmp_path: Path, stack: ExitStack) -> None:
     (port,) = free_ports(1)

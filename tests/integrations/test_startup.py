@@ -31,7 +31,7 @@ with warnings.catch_warnings():
 from tenure.integrations.flask import Tenure as FlaskTenure
 from tenure.integrations.starlette import Tenure
 
-pytestmark = [pytest.mark.quick, pytest.mark.shows("M25")]
+pytestmark = pytest.mark.shows("M25")
 
 WITHIN_S = 30.0
 # Tests advance the clock while they poll, and this lease outlasts that.
@@ -90,6 +90,7 @@ def states(fake: FakeCoordinator) -> dict[str, str]:
     return {each.name: each.state for each in without_loop(read_elections(fake))}
 
 
+@pytest.mark.quick
 def test_work_starts_after_all_migrations(background: Tenure, tenure_fake: FakeCoordinator, form: Form) -> None:
     events: list[str] = []
     may_end = threading.Event()

@@ -14,8 +14,6 @@ import flask
 
 from tenure.integrations.flask import Tenure
 
-pytestmark = pytest.mark.quick
-
 
 @pytest.fixture
 def app() -> Any:

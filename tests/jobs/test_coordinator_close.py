@@ -14,8 +14,6 @@ import tenure
 from tests.support import eventually
 from tests.support.nodes import free_ports
 
-pytestmark = pytest.mark.quick
-
 Pair = tuple[tenure.Coordinator, tenure.Coordinator]
 
 

@@ -23,7 +23,7 @@ from tests.jobs.support_schedules import KINDS, NEVER, PERIOD, Timeline, outcome
 from tests.support import eventually
 from tests.support.losses import open_incident
 
-pytestmark = [pytest.mark.quick, pytest.mark.shows("K13")]
+pytestmark = pytest.mark.shows("K13")
 
 
 def work(job: tenure.jobs.Job, seconds: float = 0) -> None:
@@ -41,6 +41,7 @@ def finish_and_restore(fake: FakeCoordinator, job: tenure.jobs.Job, after_s: flo
     return backup
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(("after_s", "state"), [(0.8 * DAY, "done"), (0.95 * DAY, "in_doubt")])
 def test_keyed_step_continues_while_its_key_is_valid(tenure_fake: FakeCoordinator, after_s: float, state: str) -> None:
     keys: list[str] = []
@@ -50,7 +51,6 @@ def test_keyed_step_continues_while_its_key_is_valid(tenure_fake: FakeCoordinato
     assert (tenure_fake.jobs.run("job", "a").state, keys) == (state, keys[:1] * (2 if state == "done" else 1))
 
 
-@pytest.mark.quick
 def test_key_counts_from_an_intent_that_is_older_than_the_backup(tenure_fake: FakeCoordinator) -> None:
     def times_out(key: str) -> None:
         calls.append(key)
@@ -68,6 +68,7 @@ def test_key_counts_from_an_intent_that_is_older_than_the_backup(tenure_fake: Fa
     assert (only(tenure_fake).state, len(calls)) == ("in_doubt", 1)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("command", ["resolve as done", "resolve as not done"])
 def test_steps_without_a_key_wait_for_an_operator(tenure_fake: FakeCoordinator, command: str) -> None:
     service, jobs = Service(), tenure_fake.jobs
@@ -107,6 +108,7 @@ def test_nothing_lost_keeps_doubt_about_recorded_call(tenure_fake: FakeCoordinat
     assert (only(tenure_fake).state, len(calls)) == ("in_doubt", 1)
 
 
+@pytest.mark.quick
 def test_lookup_resolves_step_without_operator(tenure_fake: FakeCoordinator) -> None:
     service = Service()
     job = stepping(tenure_fake, lambda key: service.charge("a", key), lookup=service.by_key.get)
@@ -317,7 +319,6 @@ def test_scheduled_run_that_the_restore_has_erased_is_affected(
     assert [times.number(run.doubt.sent) for run in tenure_fake.jobs.runs() if run.doubt] == ([] if key_ttl else [1])
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("requested", [False, True], ids=["scheduled", "run_now"])
 def test_run_that_is_lost_before_the_cursor_moves_to_it_is_created_again(
     tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch, requested: bool

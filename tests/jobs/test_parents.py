@@ -20,8 +20,6 @@ from tests.jobs.support_jobs import DAY, before_write, crash, kill, states, stor
 from tests.jobs.support_lost_writes import Backup
 from tests.support import eventually
 
-pytestmark = pytest.mark.quick
-
 BATCH = 3
 
 
@@ -276,7 +274,6 @@ def test_cancelled_parent_submits_nothing(tenure_fake: FakeCoordinator, mail: Jo
     assert count_mails(tenure_fake) == 0
 
 
-@pytest.mark.full
 def test_parent_that_keeps_submitting_is_not_stalled(tenure_fake: FakeCoordinator, mail: Job) -> None:
     def kinds() -> list[str]:
         return [problem.kind for problem in tenure_fake.jobs.problems()]

@@ -27,8 +27,6 @@ from tests.jobs.support_jobs import (
     sweep_now,
 )
 
-pytestmark = pytest.mark.quick
-
 
 def refused(key: str) -> None:
     raise tenure.NotDone
@@ -47,7 +45,6 @@ def test_merged_intent_stays_unknown_when_later_calls_are_rejected(tenure_fake: 
     assert attempt(kill) == "in_doubt"
 
 
-@pytest.mark.quick
 def test_late_result_is_used_after_older_intents_were_merged(tenure_fake: FakeCoordinator) -> None:
     """The third call's worker is frozen while a fourth call is made, and then reports that it succeeded."""
     failing = stepping(tenure_fake, lambda key: 1 / 0, key_ttl=100)
@@ -82,7 +79,6 @@ def test_repeated_call_that_outlasts_key_ttl_is_reported_as_duplicate(
     assert len(tenure_fake.jobs.duplicates()) == repeated
 
 
-@pytest.mark.quick
 def test_repeat_after_applies_to_each_call(tenure_fake: FakeCoordinator) -> None:
     job = stepping(tenure_fake, kill, lookup=lambda key: None, repeat_after=60)
     for _ in range(2):

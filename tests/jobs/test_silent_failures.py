@@ -14,8 +14,6 @@ from tenure.jobs import AsyncRun, Run
 from tenure.testing import Crash, FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import DAY, QUICK, before_write, only, states, stepping
 
-pytestmark = pytest.mark.quick
-
 
 @pytest.mark.parametrize("nothing", [False, []], ids=repr)
 def test_falsy_lookup_result_neither_loses_nor_repeats_call(tenure_fake: FakeCoordinator, nothing: object) -> None:

@@ -19,8 +19,6 @@ from tenure.jobs.storage.access import BackendAccess
 from tenure.testing import FakeCoordinator, JobDriver, eventually
 from tests.jobs.support_jobs import record_writes, states
 
-pytestmark = pytest.mark.quick
-
 
 def mail(run: Any, address: str, subject: str = "Welcome") -> None:
     pass

@@ -31,8 +31,6 @@ from tests.observe.support_observers import Form, observing, run_example
 from tests.observe.support_observers import form as form
 from tests.support import eventually
 
-pytestmark = pytest.mark.quick
-
 
 class Recorder(JobObserver):
     def __init__(self) -> None:
@@ -237,7 +235,6 @@ def test_tenure_log_records_identify_run_without_filter(
     ]
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     ("name", "printed"),
     [

@@ -26,8 +26,6 @@ from tenure.testing import FakeCoordinator
 from tests.electors.stub_coordinator import StubCoordinator
 from tests.electors.support_forms import FORMS, Form, failing
 
-pytestmark = pytest.mark.quick
-
 
 class Broken(Exception):
     pass
@@ -237,7 +235,6 @@ def test_failing_metrics_do_not_affect_runs(error: type[BaseException], caplog: 
         assert caplog.text.count(f"listener.failed listener=BadMetrics call={method}") == 3
 
 
-@pytest.mark.full
 def test_hanging_listener_does_not_delay_release_and_its_queue_is_bounded(caplog: pytest.LogCaptureFixture) -> None:
     bad, notes = BadListener(hangs=True), RecordingListener()
     coordinator: Any = StubCoordinator()
@@ -281,7 +278,6 @@ def test_listener_thread_exits_with_last_elector() -> None:
     assert not mine.is_alive()
 
 
-@pytest.mark.full
 def test_interpreter_exit_waits_for_listeners_with_timeout() -> None:
     script = """
 import sys, threading, tenure
@@ -340,7 +336,6 @@ def test_invalid_arguments_are_rejected() -> None:
                 make(coordinator, **arguments)
 
 
-@pytest.mark.full
 def test_events_of_collected_electors_are_delivered_in_order_and_flushed() -> None:
     class Slow(RecordingListener):
         def __init__(self) -> None:

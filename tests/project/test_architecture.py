@@ -6,8 +6,6 @@ import ast
 import re
 import subprocess
 
-import pytest
-
 from tests.support.project_files import (
     ROOT,
     cython_imports,
@@ -20,8 +18,6 @@ from tests.support.project_files import (
     nodes,
     read,
 )
-
-pytestmark = pytest.mark.quick
 
 PRODUCT = ("cluster", "src")
 

@@ -83,7 +83,6 @@ def test_sigterm_does_not_wait_for_the_end_of_a_shard(tmp_path: Path) -> None:
             process.kill()
 
 
-@pytest.mark.quick
 def test_a_shard_raises_if_every_tenant_fails(
     tenure_fake: FakeCoordinator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -20,8 +20,6 @@ from tests.simulation.elections.worker import hang_for
 from tests.simulation.elections.world import Machines
 from tests.simulation.jobs.processes import Process
 
-pytestmark = pytest.mark.quick
-
 
 class Call(NamedTuple):
     at: float
@@ -135,7 +133,6 @@ def test_keys_behind_a_cancelled_call_move_too_and_stay_away_for_four_timeouts(f
         assert fleet.served() == {"healthy": keys}
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(("work", "options"), [(hang_until_cancelled, {"timeout": 90}), (fail, {"pause": 100})])
 def test_a_key_that_fails_everywhere_stays_a_problem(fleet: Service, work: Any, options: Any) -> None:
     for node_id in "abc":
@@ -172,7 +169,6 @@ def test_hung_calls_at_most_double_the_concurrency(fleet: Service, hung: int, se
     assert len(hanging) == min(hung, 16)
 
 
-@pytest.mark.full
 @pytest.mark.shows("O7")
 @pytest.mark.parametrize("timeout", [5, 40])
 def test_a_timeout_frees_the_slots_of_a_limit_but_not_a_lock(fleet: Service, timeout: int) -> None:
@@ -221,7 +217,6 @@ def test_a_list_with_an_unusable_key_is_reported_and_the_last_one_stays(fleet: S
     assert fleet.served() == {"a": 2}
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("everywhere", [False, True])
 def test_more_keys_may_fail_than_a_process_can_name(fleet: Service, everywhere: bool) -> None:
     broken = 3 * FAILING_KEYS_MAX
@@ -253,7 +248,6 @@ def test_broken_tenants_do_not_make_their_process_stand_aside(fleet: Service) ->
     assert not fleet.calls
 
 
-@pytest.mark.full
 def test_a_repaired_process_gets_its_keys_back_although_some_are_broken(fleet: Service) -> None:
     def work(sick_until: float) -> Any:
         async def call(key: str) -> None:
@@ -403,7 +397,6 @@ def test_heartbeats_keep_a_long_call_alive(fleet: Service) -> None:
     assert not fleet.problems()
 
 
-@pytest.mark.full
 @pytest.mark.shows("N10")
 def test_all_keys_are_served_and_stay_in_place_although_the_lists_differ(fleet: Service) -> None:
     for node_id, keys in {"a": 63, "b": 60, "c": 60}.items():
@@ -449,7 +442,6 @@ def test_a_process_whose_many_keys_fail_slowly_need_not_try_them_all(fleet: Serv
     assert fleet.served() == {"healthy": 200}
 
 
-@pytest.mark.full
 def test_all_keys_are_served_as_soon_as_a_common_outage_ends(fleet: Service) -> None:
     async def work(key: str) -> None:
         if 10 < fleet.timeline.now < 200:
@@ -484,7 +476,6 @@ def test_a_planned_move_waits_for_the_running_call(
     assert any(each.key == moved.key and each.node_id == "first" for each in fleet.calls) != is_cancelled
 
 
-@pytest.mark.full
 @pytest.mark.shows("N14")
 def test_starts_handovers_and_restarts_are_paced(fleet: Service, monkeypatch: pytest.MonkeyPatch) -> None:
     def calls_in_steps() -> int:

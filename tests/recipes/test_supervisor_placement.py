@@ -6,8 +6,6 @@ import pytest
 
 from tenure.recipes.supervision.placement import Member, checksum, share_of, spread
 
-pytestmark = pytest.mark.quick
-
 OWNED = {"a:1": {"0", "1"}, "a:2": {"2", "3"}, "b:1": {"4", "5"}}
 
 

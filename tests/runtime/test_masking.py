@@ -18,8 +18,6 @@ from tenure.strategic import CandidateInfo, Candidates, ScoredStrategy
 from tests.electors.support_presence import elections
 from tests.support import eventually
 
-pytestmark = pytest.mark.quick
-
 MESSAGE = "cannot reach postgresql://app:hunter2@db/shop"
 MASKED = "cannot reach postgresql://app:***@db/shop"
 

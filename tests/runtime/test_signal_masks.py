@@ -6,7 +6,7 @@ import pytest
 
 from tests.core.support_processes import run
 
-pytestmark = [pytest.mark.quick, pytest.mark.shows("L26")]
+pytestmark = pytest.mark.shows("L26")
 
 
 def test_signal_that_the_application_blocks_stays_pending() -> None:

@@ -20,8 +20,6 @@ from tests.support import eventually
 
 WITHIN_S = 20
 
-pytestmark = pytest.mark.quick
-
 
 class Handler(logging.Handler):
     def __init__(self) -> None:
@@ -49,7 +47,6 @@ def embedded(directory: Path) -> Coordinator:
     return tenure.join(f"127.0.0.1:{free_ports(1)[0]}", single=True, data_dir=str(directory / "node"))
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("make", [lambda directory: tenure.local(), embedded], ids=["local", "embedded"])
 @pytest.mark.shows("I8")
 def test_blocked_log_handler_does_not_delay_loss_notification(
@@ -165,7 +162,6 @@ def test_logging_continues_after_handler_raises(
     eventually(lambda: handler.messages[-1:] and handler.messages[-1].startswith("lease.released"), WITHIN_S)
 
 
-@pytest.mark.full
 @pytest.mark.shows("D2", "D3")
 def test_queued_log_records_are_flushed_at_exit() -> None:
     status, out, err, _ = run(

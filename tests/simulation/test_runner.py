@@ -15,8 +15,6 @@ from tests.simulation.mutant import Mutant
 from tests.simulation.runner import REPRODUCE, SIMULATIONS, run_seeds
 from tests.simulation.violation import Violation
 
-pytestmark = pytest.mark.quick
-
 
 def test_failure_includes_the_command_that_reproduces_it(monkeypatch: pytest.MonkeyPatch) -> None:
     play = Mock(side_effect=[Counter(), KeyError(), KeyError()])

@@ -18,8 +18,6 @@ from tests.stores.support_memory import held, lose_next_response, real_swap, run
 from tests.stores.support_memory import url as url
 from tests.support import eventually
 
-pytestmark = pytest.mark.quick
-
 HOUR = 3600
 
 

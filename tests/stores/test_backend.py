@@ -35,8 +35,6 @@ from tests.stores.support_memory import url as url
 from tests.support import eventually
 from tests.support.real_time import despite_timeouts, refusal
 
-pytestmark = pytest.mark.quick
-
 
 def test_acquire_survives_lost_response(coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
     lose_next_response(monkeypatch, "n/")

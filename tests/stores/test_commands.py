@@ -26,6 +26,7 @@ def command(*words: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([*TENURE, *words], capture_output=True, text=True, check=False)
 
 
+@pytest.mark.quick
 def test_lock_command_is_listed_and_exits_on_revocation(url: str) -> None:
     with (
         tenure.connect() as coordinator,

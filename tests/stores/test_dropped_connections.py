@@ -21,7 +21,6 @@ from tests.support.nodes import free_ports
 pytestmark = pytest.mark.shows("L27")
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("answer", "took_s", "idle_s", "timeout_s", "expected_s"),
     [

@@ -18,8 +18,6 @@ from tenure.stores.rules.waiters import TURN_S
 from tests.simulation.stores.processes import Process
 from tests.simulation.stores.world import World
 
-pytestmark = pytest.mark.quick
-
 LEASE_S = 100
 
 

@@ -20,8 +20,6 @@ from tests.stores.support_memory import run
 from tests.stores.support_memory import url as url
 from tests.support import eventually
 
-pytestmark = pytest.mark.quick
-
 TIMEOUT_S = 30.0
 WANT = Want("", (("q", 9),), 0, 9)
 

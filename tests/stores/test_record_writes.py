@@ -214,7 +214,6 @@ def test_messages_reach_other_processes_and_a_reconnection_is_reported(kind: typ
         assert listener._backend.is_woken_remotely()
 
 
-@pytest.mark.quick
 def test_lost_write_to_a_deleted_record_is_retried(
     coordinator: tenure.Coordinator, other: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:

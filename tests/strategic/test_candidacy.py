@@ -21,8 +21,6 @@ from tenure.testing import FakeCoordinator
 from tests.strategic.support import candidate_ids, dead_candidate, standing
 from tests.support import eventually
 
-pytestmark = pytest.mark.quick
-
 NAME = "job"
 
 

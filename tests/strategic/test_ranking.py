@@ -10,8 +10,6 @@ import pytest
 from tenure.electors.candidates.ranking import preemption_in, turn_of
 from tenure.strategic import CandidateInfo, Candidates, RankedStrategy, ScoredStrategy
 
-pytestmark = pytest.mark.quick
-
 NOW = 100.0
 
 

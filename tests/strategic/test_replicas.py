@@ -21,7 +21,6 @@ from tests.support.nodes import free_ports
 RUNS = 600
 
 
-@pytest.mark.quick
 def test_further_workers_of_a_replica_come_last(tenure_fake: FakeCoordinator) -> None:
     workers = [("a:1", 1), ("a:2", 1), ("a:3", 2), ("b:1", 3)]
     electors = [standing(tenure_fake, "report", node_id, rank=rank) for node_id, rank in workers]
@@ -30,7 +29,6 @@ def test_further_workers_of_a_replica_come_last(tenure_fake: FakeCoordinator) ->
     assert [info.node_id for info, _ in ranked] == ["a:1", "a:3", "b:1", "a:2"]
 
 
-@pytest.mark.quick
 def test_worker_is_not_eliminated_for_the_metadata_of_another(tenure_fake: FakeCoordinator) -> None:
     strategy = ScoredStrategy(lambda candidate, now: candidate.metadata["gpus"])
     with (
@@ -40,7 +38,6 @@ def test_worker_is_not_eliminated_for_the_metadata_of_another(tenure_fake: FakeC
         assert elector.run_if_leader("report", lambda: "done") == "done"
 
 
-@pytest.mark.full
 @pytest.mark.shows("N7")
 def test_weights_and_slots_count_replicas_under_gunicorn(tmp_path: Path) -> None:
     pytest.importorskip("gunicorn")

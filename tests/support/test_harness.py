@@ -1,4 +1,4 @@
-"""The stalls really stop processes, and the campaign notices a test that has not run."""
+"""The stalls really stop processes, and the quick tier and the campaign notice a test that would not run."""
 
 from __future__ import annotations
 
@@ -19,6 +19,9 @@ import pytest
 
 def test_first(): pass
 def test_second(): {second}
+"""
+TIERS = """
+from tests.support.tiers import add_options as pytest_addoption, pytest_collection_modifyitems, pytest_ignore_collect
 """
 CAMPAIGN = """
 import sys
@@ -61,3 +64,21 @@ def test_campaign_passes_only_if_every_test_has_passed(tmp_path: Path, second: s
     command = [sys.executable, "-c", CAMPAIGN]
     done = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stdout.splitlines()[-1]) == (status, f"campaign with seed 7: {summary}"), done.stdout
+
+
+@pytest.mark.parametrize(
+    ("tier", "status", "message"), [("quick", 0, "1 passed in"), ("full", 4, "would miss test_indirect.py::test_it")]
+)
+def test_quick_tier_only_imports_marked_modules_and_the_full_tier_rejects_an_indirect_marker(
+    tmp_path: Path, tier: str, status: int, message: str
+) -> None:
+    marker = "quick"
+    (tmp_path / "test_direct.py").write_text(f"import pytest\n@pytest.mark.{marker}\ndef test_it(): pass")
+    (tmp_path / "test_indirect.py").write_text(f"from pytest import mark\n@mark.{marker}\ndef test_it(): pass")
+    (tmp_path / "conftest.py").write_text(TIERS)
+    (tmp_path / "pytest.ini").write_text(f"[pytest]\nmarkers = {marker}")
+    env = {**os.environ, "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_ADDOPTS": ""}
+    command = [sys.executable, "-m", "pytest", "--color=no", "--tier", tier]
+    done = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, check=False)
+    assert message in done.stdout + done.stderr
+    assert done.returncode == status

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from functools import cache
+from pathlib import Path
+
 import hypothesis
 import pytest
 
@@ -28,12 +31,27 @@ def tier_of(item: pytest.Item) -> str:
     return "full"
 
 
+@cache
+def has_quick_marker(module: Path) -> bool:
+    return "pytest.mark.quick" in module.read_text(encoding="utf-8")
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """The quick tier only imports its own modules. Importing all in each worker would take longer than its tests."""
+    is_quick_run = config.getoption("--tier") == ["quick"]
+    if is_quick_run and collection_path.match("test_*.py") and not has_quick_marker(collection_path):
+        return True
+    return None
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     tiers = config.getoption("--tier") or ("quick", "full")
     scenario = config.getoption("--shows")
     selected: list[pytest.Item] = []
     deselected: list[pytest.Item] = []
     for item in items:
+        if tier_of(item) == "quick" and not has_quick_marker(item.path):
+            raise pytest.UsageError(f"--tier quick would miss {item.nodeid}: write its marker in its own module")
         codes = [code for mark in item.iter_markers("shows") for code in mark.args]
         # The campaign runs the property tests again, with its own seed.
         repeated = "campaign" in tiers and hypothesis.is_hypothesis_test(getattr(item, "obj", None))

@@ -12,7 +12,6 @@ from tests.support.postgres import find_programs
 from tests.system.billing.books import Count, count
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("charges", "invoiced", "listed", "expected"),
     [
@@ -30,7 +29,6 @@ def test_each_outcome_is_counted(
     assert count([1], charges, invoiced, listed) == expected
 
 
-@pytest.mark.full
 @pytest.mark.skipif(sys.platform != "linux", reason="it cuts workers off with Linux's socket filters")
 @pytest.mark.parametrize(
     "service", [pytest.param([], id="keys"), pytest.param(["--no-keys"], id="no keys", marks=pytest.mark.campaign)]

@@ -23,7 +23,6 @@ GOOD = (
 )
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("line", "accepted", "tokens", "expected"),
     [

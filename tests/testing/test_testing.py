@@ -22,8 +22,6 @@ from tenure.observe.metrics import MemoryMetrics
 from tenure.testing import FakeCoordinator, ManualClock, NodeGroup, eventually
 from tenure.testing._manual_clock import PURGE_MIN_TIMERS, ManualEnv
 
-pytestmark = pytest.mark.quick
-
 
 def in_thread(results: list[Any], call: Any) -> threading.Thread:
     thread = threading.Thread(target=lambda: results.append(call()))
@@ -351,7 +349,6 @@ def test_helpers_reject_stopped_node_unknown_address_and_nan_timeout(tmp_path: P
         eventually(lambda: False, float("nan"), "never true")
 
 
-@pytest.mark.full
 @pytest.mark.shows("H5")
 def test_node_group_ignores_tenure_environment_variables(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TENURE_LISTEN", "127.0.0.1:1")

@@ -23,8 +23,6 @@ from tenure.web import schedule_text
 from tenure.web.jobs import JobView, summarize
 from tenure.web.responses import ROWS_MAX, details, failure_groups, gauges, overview
 
-pytestmark = pytest.mark.quick
-
 
 def job_views(coordinator: tenure.Coordinator) -> list[JobView]:
     storage = JobStorage(coordinator)

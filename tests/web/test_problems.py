@@ -28,8 +28,6 @@ from tenure.testing import FakeCoordinator, JobDriver
 from tests.jobs.support_schedules import PERIOD, Timeline
 from tests.support import eventually
 
-pytestmark = pytest.mark.quick
-
 testclient = pytest.importorskip("starlette.testclient")
 parser = pytest.importorskip("prometheus_client.parser")
 

@@ -14,8 +14,6 @@ from tenure.runtime.errors import Indeterminate, Unavailable, UsageError
 from tests.cluster.client.fake_cluster import LOST_REPLY, SEVERED_AFTER, Fate
 from tests.cluster.client.support import World, counts, outcome_of, simulate
 
-pytestmark = pytest.mark.quick
-
 
 async def cancelled(task: asyncio.Future[Any]) -> None:
     task.cancel()
@@ -38,7 +36,6 @@ def test_grant_after_cancellation_is_abandoned() -> None:
     simulate(scenario)
 
 
-@pytest.mark.quick
 def test_grant_is_abandoned_if_cancelled_during_its_confirmation() -> None:
     async def scenario(world: World) -> None:
         for code in (Op.ACQUIRE, Op.CHECK):

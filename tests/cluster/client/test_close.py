@@ -13,8 +13,6 @@ from tenure.cluster.protocol.codes import Op
 from tenure.runtime.errors import LeaseLostError
 from tests.cluster.client.support import World, held, simulate
 
-pytestmark = pytest.mark.quick
-
 
 @pytest.mark.shows("D3")
 def test_second_close_shortens_timeout_of_first() -> None:

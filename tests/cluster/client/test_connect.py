@@ -26,8 +26,6 @@ from tenure.runtime.io_thread import IoThread
 from tests.cluster.client.support import World, simulate
 from tests.support.nodes import free_ports
 
-pytestmark = pytest.mark.quick
-
 
 @contextlib.contextmanager
 def node_at(address: str, secret: Secret = None) -> Iterator[None]:
@@ -115,7 +113,6 @@ def test_async_connect() -> None:
         asyncio.run(go())
 
 
-@pytest.mark.full
 @pytest.mark.shows("E13")
 def test_an_unreachable_cluster_is_reported_with_addresses_and_reasons() -> None:
     addresses = [f"127.0.0.1:{free_ports(1)[0]}" for _ in range(2)]
@@ -128,7 +125,6 @@ def test_an_unreachable_cluster_is_reported_with_addresses_and_reasons() -> None
     assert caught.value.applied == "no"
 
 
-@pytest.mark.full
 @pytest.mark.shows("E13")
 def test_an_unknown_host_name_is_reported() -> None:
     with pytest.raises(Unavailable, match=r"no-such-host\.invalid"):
@@ -185,7 +181,6 @@ def test_bad_arguments_are_refused_before_anything_is_opened() -> None:
             connect(**{"target": "127.0.0.1:7101", **arguments})
 
 
-@pytest.mark.full
 def test_client_reconnects_to_restarted_node(tmp_path: Path) -> None:
     address = f"unix:{tmp_path}/s"
     with node_at(address):

@@ -10,8 +10,6 @@ from tenure.cluster.client.link.request import Request
 from tenure.cluster.client.link.timeouts import RESOLUTION_S, Deadlines
 from tests.simulation.virtual.world import SimWorld
 
-pytestmark = pytest.mark.quick
-
 
 class Item(Request):
     """A request that extends its deadline by ``again_s`` when it first times out."""

@@ -12,8 +12,6 @@ from tenure.runtime.errors import ProtocolError
 from tests.cluster.client.fake_cluster import Fate
 from tests.cluster.client.support import World, outcome_of, simulate
 
-pytestmark = pytest.mark.quick
-
 
 @pytest.mark.parametrize("fault", ["new leader", "same leader again", "lost connection"])
 def test_idle_subscriber_is_told_when_it_may_have_left_its_lists(fault: str) -> None:

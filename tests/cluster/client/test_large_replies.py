@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-import pytest
-
 from tenure import local
 from tenure.cluster.protocol.limits import FRAME_MAX_BYTES
 from tenure.core.limits import METADATA_MAX_BYTES
-
-pytestmark = pytest.mark.quick
 
 HOLDERS = FRAME_MAX_BYTES // METADATA_MAX_BYTES + 50
 METADATA = {"text": "x" * (METADATA_MAX_BYTES - 50)}

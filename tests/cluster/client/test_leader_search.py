@@ -18,8 +18,6 @@ from tenure.cluster.client.link.leader_search import (
 from tenure.runtime.errors import AuthenticationError
 from tests.cluster.client.support import World, simulate
 
-pytestmark = pytest.mark.quick
-
 NODES = ["a:1", "b:1", "c:1"]
 
 

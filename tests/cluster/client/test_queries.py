@@ -14,8 +14,6 @@ from tenure.runtime.errors import ProtocolError, Unavailable, UsageError
 from tests.cluster.client.fake_cluster import LOST_REPLY, Fate
 from tests.cluster.client.support import World, outcome_of, simulate
 
-pytestmark = pytest.mark.quick
-
 
 def test_the_state_of_a_name() -> None:
     async def scenario(world: World) -> None:

@@ -12,8 +12,6 @@ from tenure.runtime.errors import FencedError, Indeterminate, ProtocolError, Una
 from tests.cluster.client.fake_cluster import LOST_REPLY, LOST_REQUEST, SEVERED_AFTER, SEVERED_BEFORE, Fate
 from tests.cluster.client.support import World, outcome_of, simulate
 
-pytestmark = pytest.mark.quick
-
 
 @pytest.mark.parametrize("fate", [SEVERED_AFTER, SEVERED_BEFORE, Fate(answer=[int(Status.UNSURE)])])
 @pytest.mark.shows("C6", "E6")

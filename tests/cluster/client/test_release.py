@@ -16,8 +16,6 @@ from tenure.runtime.errors import Indeterminate, LeaseLostError, Unavailable
 from tests.cluster.client.fake_cluster import LOST_REPLY, Fate
 from tests.cluster.client.support import World, held, outcome_of, scheduled_timers, simulate
 
-pytestmark = pytest.mark.quick
-
 
 def test_a_lease_can_be_used_once() -> None:
     async def scenario(world: World) -> None:

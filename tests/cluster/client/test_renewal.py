@@ -14,8 +14,6 @@ from tenure.runtime.errors import Unavailable
 from tests.cluster.client.fake_cluster import LOST_REPLY, SEVERED_AFTER, Fate
 from tests.cluster.client.support import World, auto_extended, simulate
 
-pytestmark = pytest.mark.quick
-
 
 @pytest.mark.shows("A9")
 def test_one_renewal_serves_all_leases_of_a_session() -> None:
@@ -240,7 +238,6 @@ def test_lost_lease_is_freed_although_session_continues() -> None:
 
 
 @pytest.mark.shows("A11")
-@pytest.mark.quick
 @pytest.mark.parametrize(
     "fate",
     [SEVERED_AFTER, Fate(answer=[int(Status.BAD_REQUEST)]), Fate(answer=[int(Status.OK), "soon"])],

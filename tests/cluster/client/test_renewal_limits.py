@@ -13,8 +13,6 @@ from tenure.runtime.errors import LeaseLostError
 from tests.cluster.client.fake_cluster import Fate
 from tests.cluster.client.support import World, auto_extended, simulate
 
-pytestmark = pytest.mark.quick
-
 
 @pytest.mark.shows("I4")
 def test_renewal_does_not_shorten_manual_extension() -> None:

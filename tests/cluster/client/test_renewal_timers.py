@@ -6,8 +6,6 @@ import pytest
 
 from tests.cluster.client.support import World, auto_extended, simulate
 
-pytestmark = pytest.mark.quick
-
 
 @pytest.mark.shows("I8")
 def test_a_long_extension_does_not_delay_the_loss_of_other_leases() -> None:

@@ -13,8 +13,6 @@ from tenure.runtime.errors import Indeterminate
 from tests.cluster.client.fake_cluster import LOST_REPLY, Fate, Request
 from tests.cluster.client.support import World, auto_extended, simulate
 
-pytestmark = pytest.mark.quick
-
 
 def revoked_by(world: World, name: str, *, force: bool = False) -> None:
     assert world.cluster.apply([int(Op.REVOKE), name.encode(), None, force])[1] == 1
@@ -54,7 +52,6 @@ def test_a_revocation_is_pushed() -> None:
     simulate(scenario)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     "fate", [Fate(late_s=1.0), LOST_REPLY, Fate(answer=[int(Status.BAD_REQUEST)])], ids=["late", "lost", "refused"]
 )

@@ -22,8 +22,6 @@ from tenure.runtime.errors import LeaseLostError, UsageError
 from tests.cluster.client.support import counts
 from tests.support import eventually
 
-pytestmark = pytest.mark.quick
-
 
 @pytest.fixture
 def coordinator(tenure_local: Coordinator) -> Iterator[Coordinator]:
@@ -136,7 +134,6 @@ def test_a_blocking_call_on_the_io_thread_is_refused(coordinator: Coordinator) -
     eventually(lambda: len(found) == 5, 20, "all five calls are refused")
 
 
-@pytest.mark.full
 @pytest.mark.shows("A2")
 def test_threads_and_tasks_wait_for_the_loss(coordinator: Coordinator) -> None:
     lease = coordinator.acquire("job", lease_time=0.4)
@@ -189,7 +186,6 @@ def test_an_interrupt_while_waiting_for_a_grant_leaves_nothing(coordinator: Coor
     assert coordinator.state("job").leader is None
 
 
-@pytest.mark.full
 @pytest.mark.shows("D1")
 def test_signals_are_handled_while_a_thread_waits(coordinator: Coordinator) -> None:
     blocker = coordinator.acquire("job", lease_time=30)
@@ -260,7 +256,6 @@ def test_grant_for_closed_loop_is_abandoned(coordinator: Coordinator) -> None:
     coroutine.close()
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("names", [["job"], ["job", "second"]])
 @pytest.mark.shows("D3")
 def test_grant_undelivered_when_loop_closes_is_abandoned(coordinator: Coordinator, names: list[str]) -> None:
@@ -316,7 +311,6 @@ def test_unreferenced_coordinator_stops_when_idle() -> None:
     eventually(lambda: len(threads()) <= before, 10, "the thread has exited")
 
 
-@pytest.mark.full
 def test_unreferenced_coordinator_keeps_renewing_leases() -> None:
     opened = tenure.local()
     dispatcher, held = raft_of(opened).dispatcher, raft_of(opened).held

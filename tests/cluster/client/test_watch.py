@@ -20,8 +20,6 @@ from tenure.runtime.errors import Unavailable, UsageError
 from tests.cluster.client.support import counts
 from tests.support import eventually
 
-pytestmark = pytest.mark.quick
-
 
 @pytest.fixture
 def coordinator() -> Iterator[Coordinator]:

@@ -10,8 +10,6 @@ from tenure.cluster.group.forming import FormingDecision, Survey, decide, has_no
 from tenure.cluster.protocol.status import Report
 from tenure.runtime.errors import AuthenticationError
 
-pytestmark = pytest.mark.quick
-
 OLD, NEW = b"o" * 16, b"n" * 16
 
 

@@ -13,7 +13,7 @@ from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.protocol.status import Report
 from tenure.cluster.replica.scout import SEARCH_CONCURRENCY, Scout
 
-pytestmark = [pytest.mark.quick, pytest.mark.shows("N36")]
+pytestmark = pytest.mark.shows("N36")
 
 ADDRESSES = [f"replica-{number}:7400" for number in range(ASK_ALL_UP_TO)]
 

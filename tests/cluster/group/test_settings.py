@@ -127,7 +127,6 @@ def test_drain_timeout_must_let_the_group_shrink(fleet: Fleet) -> None:
     fleet.start(drain_timeout=8)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("host", "settings", "events"),
     [

@@ -13,8 +13,6 @@ from tenure.cluster.net.secrets import Secrets
 from tenure.runtime.address import Address
 from tenure.runtime.errors import UsageError
 
-pytestmark = pytest.mark.quick
-
 NONE = Secrets.of(None)
 LOOPBACK = Address.parse("127.0.0.1:7101")
 SOCKET = Address.parse("unix:/run/tenure.sock")

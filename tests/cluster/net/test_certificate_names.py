@@ -6,8 +6,6 @@ import pytest
 
 from tenure.cluster.net.tls import _matches
 
-pytestmark = pytest.mark.quick
-
 
 @pytest.mark.parametrize(
     ("kind", "value", "host", "is_it"),

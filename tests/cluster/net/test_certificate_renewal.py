@@ -60,7 +60,6 @@ def test_nodes_and_clients_switch_to_renewed_certificates(tmp_path: Path) -> Non
         eventually(lambda: all(each.connected for each in coordinator.members.list()), 20.0, "the nodes reconnect")
 
 
-@pytest.mark.quick
 @pytest.mark.usefixtures("no_delay")
 @pytest.mark.parametrize("fault", ["half a certificate", "old key", "no key", "empty authority", "old authority"])
 def test_incomplete_renewal_does_no_harm(fault: str, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -103,7 +102,6 @@ def test_authority_is_replaced_in_three_steps(tmp_path: Path) -> None:
         shake_hands(Credentials(leaked), nodes["a"])
 
 
-@pytest.mark.quick
 @pytest.mark.usefixtures("no_delay")
 def test_relative_paths_survive_a_change_of_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     mount(tmp_path / "node", Authority(tmp_path, "old").issue("node", HOST))
@@ -113,7 +111,6 @@ def test_relative_paths_survive_a_change_of_directory(tmp_path: Path, monkeypatc
     shake_hands(Credentials(mount(tmp_path / "node", Authority(tmp_path, "new").issue("node", HOST))), node)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("age_days", "left_days", "expiring"),
     [(0.7, 0.3, False), (0.95, 0.05, True), (3600, 31, False), (3600, 29, True), (9, -1, True), (1, 20_000, False)],
@@ -132,7 +129,6 @@ def test_warning_period_depends_on_lifetime(age_days: float, left_days: float, e
     }
 
 
-@pytest.mark.quick
 def test_only_the_expiry_of_the_own_authority_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
         patch.setattr(trustme, "DEFAULT_EXPIRY", datetime.now(timezone.utc) + timedelta(days=5))
@@ -144,7 +140,6 @@ def test_only_the_expiry_of_the_own_authority_is_reported(tmp_path: Path, monkey
     assert not Credentials(new.issue("client", ca=both)).status()["certificate_expiring"]
 
 
-@pytest.mark.quick
 @pytest.mark.usefixtures("no_delay")
 def test_expiry_is_logged_without_new_connections(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
@@ -163,7 +158,6 @@ def test_expiry_is_logged_without_new_connections(
     assert caplog.text.count("tls.expiring") == 1
 
 
-@pytest.mark.quick
 @pytest.mark.shows("P19")
 def test_intermediate_authority_is_trusted_without_its_root(tmp_path: Path) -> None:
     root = Authority(tmp_path, "root")
@@ -177,7 +171,6 @@ def test_intermediate_authority_is_trusted_without_its_root(tmp_path: Path) -> N
                 shake_hands(dialer, acceptor)
 
 
-@pytest.mark.quick
 def test_retired_certificate_in_the_file_is_not_reported(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     new, old = authority.issue("new", HOST), authority.issue("old", HOST, ends_in=timedelta(days=-1))
@@ -186,7 +179,6 @@ def test_retired_certificate_in_the_file_is_not_reported(tmp_path: Path) -> None
     assert (status["certificate_expiring"], status["certificate_problem"]) == (False, "")
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("trusted", ["root", "both"])
 def test_expiring_intermediate_is_reported_beside_a_successor_with_its_name(
     trusted: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -202,7 +194,6 @@ def test_expiring_intermediate_is_reported_beside_a_successor_with_its_name(
         assert status["certificate_expiring"] is (authority is old)
 
 
-@pytest.mark.quick
 @pytest.mark.shows("P20")
 @pytest.mark.usefixtures("no_delay")
 @pytest.mark.parametrize("reason", ["allow clientAuth", "allow serverAuth", "not valid for", "has expired", "CA file"])

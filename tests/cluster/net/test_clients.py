@@ -21,8 +21,6 @@ from tenure.runtime.address import Address
 from tenure.runtime.errors import AuthenticationError, ProtocolError, UsageError
 from tests.cluster.net.support import SECRET, TIMEOUT_S, Node, Raw, addresses, client, mesh, opened, run, until
 
-pytestmark = pytest.mark.quick
-
 
 @pytest.mark.parametrize("plain", [False, True], ids=["uvloop", "asyncio"])
 def test_client_connects_and_exchanges_data(plain: bool) -> None:

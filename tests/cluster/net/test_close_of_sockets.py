@@ -15,8 +15,6 @@ from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Hello
 from tests.cluster.net.support import run
 
-pytestmark = pytest.mark.quick
-
 
 class Closed(asyncio.Transport):
     """A transport that was closed before ``connection_made``, and so never calls ``connection_lost``."""

@@ -16,8 +16,6 @@ from tenure.cluster.protocol.codec import frame, pack, unpack
 from tenure.cluster.protocol.limits import HANDSHAKE_MAX_BYTES, PEER_FRAME_MAX_BYTES
 from tests.cluster.net.support import quick
 
-pytestmark = pytest.mark.quick
-
 DEPTH_MAX = 16
 
 scalars = st.none() | st.booleans() | st.integers(-(2**63), 2**64 - 1) | st.text(max_size=20) | st.binary(max_size=20)

@@ -21,8 +21,6 @@ from tests.cluster.net.support import Node, run
 from tests.support import eventually
 from tests.support.nodes import free_ports
 
-pytestmark = pytest.mark.quick
-
 
 class FakeDns:
     """Resolves one new name to ``hosts``. Lookups hang while ``answering`` is not set."""
@@ -85,7 +83,6 @@ def hanging_address(port: int) -> Iterator[str]:
             sock.close()
 
 
-@pytest.mark.full
 def test_dial_falls_back_when_first_address_hangs(dns: FakeDns) -> None:
     async def story() -> None:
         loop = asyncio.get_running_loop()

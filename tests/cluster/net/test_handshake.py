@@ -28,8 +28,6 @@ from tenure.cluster.protocol.limits import HANDSHAKE_MAX_BYTES, PROTOCOL_VERSION
 from tenure.runtime.errors import AuthenticationError, CoordinationError, ProtocolError, UsageError
 from tests.cluster.net.support import quick, shake
 
-pytestmark = pytest.mark.quick
-
 SECRET = b"a long random secret"
 NODE = Hello("peer", "10.0.0.2:7101", b"N" * 16, b"C" * 16, {"peers": ["10.0.0.1:7101"], "blank": False})
 CLIENT = Hello("client", "web-1:4711", b"K" * 16)

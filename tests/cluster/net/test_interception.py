@@ -19,7 +19,7 @@ from tenure.runtime.errors import AuthenticationError
 from tests.cluster.net.support import SECRET, Node, client, mesh, run, until
 from tests.support.certificates import HOST, Authority
 
-pytestmark = [pytest.mark.quick, pytest.mark.shows("O25")]
+pytestmark = pytest.mark.shows("O25")
 
 NAME = "shop"
 PRIVATE = b"the arguments of a job"

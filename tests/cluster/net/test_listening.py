@@ -18,8 +18,6 @@ from tenure.runtime.errors import UsageError
 from tests.cluster.net.support import SECRET, Node, addresses, client, formed, run, until
 from tests.support.unprivileged import run_unprivileged
 
-pytestmark = pytest.mark.quick
-
 
 def has_ipv6() -> bool:
     try:
@@ -195,7 +193,6 @@ def ports_are_free_for_all() -> bool:
     return first.exists() and int(first.read_text()) <= 1
 
 
-@pytest.mark.full
 @pytest.mark.skipif(ports_are_free_for_all(), reason="on this machine any user may have any port")
 def test_privileged_port_raises_usage_error() -> None:
     output = run_unprivileged(PRIVILEGED_PORT)
@@ -300,7 +297,6 @@ def test_connection_accepted_just_before_the_node_stops_is_closed(monkeypatch: p
     run(work)
 
 
-@pytest.mark.full
 def test_a_listener_closed_during_a_shortage_stays_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     async def work(env: RealEnv) -> None:
         (name,) = addresses(1)

@@ -15,8 +15,6 @@ from tenure.cluster.platform.ports import Connection
 from tenure.runtime.address import Address
 from tests.cluster.net.support import SECRET, Raw, client, is_served, mesh, run, until
 
-pytestmark = pytest.mark.quick
-
 MIB = 1 << 20
 
 

@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-import pytest
-
 from tenure.cluster.net import memory_pair
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Connection
 from tenure.cluster.protocol.limits import OUTPUT_BUFFER_MAX_BYTES
 from tests.cluster.net.support import client, run, until
-
-pytestmark = pytest.mark.quick
 
 
 def owned(connection: Connection) -> tuple[list[bytes], list[str]]:

@@ -15,8 +15,6 @@ from tenure.cluster.protocol.limits import PEER_FRAME_MAX_BYTES
 from tenure.runtime.errors import UsageError
 from tests.cluster.net.support import Node, Raw, addresses, formed, mesh, run, until
 
-pytestmark = pytest.mark.quick
-
 
 @pytest.mark.parametrize("plain", [False, True], ids=["uvloop", "asyncio"])
 @pytest.mark.parametrize("secret", [b"a long enough secret", None])
@@ -96,7 +94,6 @@ def test_a_node_that_comes_back_is_connected_again() -> None:
     run(work)
 
 
-@pytest.mark.full
 def test_peers_connect_when_only_higher_id_can_dial(monkeypatch: pytest.MonkeyPatch) -> None:
     """The node with the lower id cannot dial its peer, so only the peer's own attempts succeed."""
 
@@ -154,7 +151,6 @@ def test_a_peer_removed_by_a_callback_gets_nothing_more() -> None:
     run(work)
 
 
-@pytest.mark.full
 def test_non_member_with_secret_is_rejected(caplog: pytest.LogCaptureFixture) -> None:
     async def work(env: RealEnv) -> None:
         names = addresses(3)
@@ -291,7 +287,6 @@ def test_unreachable_peers_are_logged_once_and_block_nothing(
         run(work)
 
 
-@pytest.mark.full
 def test_unresponsive_peer_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mesh_module, "PEER_TIMEOUT_S", 0.3)
     monkeypatch.setattr(mesh_module, "PING_INTERVAL_S", 0.1)
@@ -365,7 +360,6 @@ def test_invalid_peer_address_is_rejected() -> None:
     run(work)
 
 
-@pytest.mark.full
 def test_accept_callback_can_reject_peer(caplog: pytest.LogCaptureFixture) -> None:
     async def work(env: RealEnv) -> None:
         names = addresses(2)

@@ -163,7 +163,6 @@ def test_one_connection_per_pair_for_many_seeds_oneconn(seed: int) -> None:
     World(1_000 + seed).play()
 
 
-@pytest.mark.quick
 def test_pings_keep_an_idle_mesh_together(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Member, "_talk", lambda self, env: None)
     monkeypatch.setattr(World, "inject_fault", lambda self: None)
@@ -180,7 +179,6 @@ def no_dial_delay(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mesh_module, "PING_INTERVAL_S", 60.0)
 
 
-@pytest.mark.quick
 @pytest.mark.usefixtures("no_dial_delay")
 @pytest.mark.parametrize("plain", [False, True], ids=["uvloop", "asyncio"])
 def test_simultaneous_dials_leave_one_connection_oneconn(plain: bool) -> None:
@@ -205,7 +203,6 @@ def test_simultaneous_dials_leave_one_connection_oneconn(plain: bool) -> None:
     run(work, plain=plain)
 
 
-@pytest.mark.quick
 def test_connection_not_chosen_is_closed_oneconn() -> None:
     """The lower-id peer opens two connections and chooses the second, so the first must be closed unused."""
 
@@ -231,7 +228,6 @@ def test_connection_not_chosen_is_closed_oneconn() -> None:
     run(work)
 
 
-@pytest.mark.quick
 def test_newer_connection_awaiting_confirmation_stays_open_oneconn() -> None:
     """The confirmation for an older connection arrives while a newer one is still waiting for its own."""
 
@@ -265,7 +261,6 @@ def _live(env: RealEnv, boot: bytes) -> PeerStream:
     )
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("own", "boot", "age_s", "code"),
     [

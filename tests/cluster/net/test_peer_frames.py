@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -14,8 +13,6 @@ from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Hello
 from tenure.cluster.protocol.codec import frame
 from tests.cluster.net.support import quick
-
-pytestmark = pytest.mark.quick
 
 HELLO = Hello("peer", "b:1", b"B" * 16)
 

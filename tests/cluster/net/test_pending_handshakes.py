@@ -20,9 +20,6 @@ from tenure.runtime.address import Address
 from tenure.runtime.logs import DISTINCT_MESSAGES_MAX, REPEAT_INTERVAL_S, LogThrottle
 from tests.cluster.net.support import Node, Raw, addresses, client, is_served, mesh, opened, run, until
 
-pytestmark = pytest.mark.quick
-
-
 HOSTILE = {
     "4 GiB header": b"\xff\xff\xff\xff",
     "header over the cap": (HANDSHAKE_MAX_BYTES + 1).to_bytes(4, "big"),
@@ -38,7 +35,6 @@ HOSTILE = {
 }
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("role", ["client", "peer"])
 def test_unauthenticated_hello_uses_bounded_memory(role: str) -> None:
     own = Hello("peer", "10.0.0.2:7101", b"N" * 16)

@@ -23,7 +23,7 @@ from tenure.cluster.protocol.codec import frame, pack
 from tenure.runtime.address import Address
 from tests.cluster.net.support import SECRET, client, mesh, run, until
 
-pytestmark = [pytest.mark.quick, pytest.mark.skipif(sys.platform != "linux", reason="needs epoll")]
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs epoll")
 
 if sys.platform == "linux":
     from tenure.cluster._socket import SharedSocket

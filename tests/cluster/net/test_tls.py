@@ -76,7 +76,6 @@ async def is_served(env: RealEnv, node: Node, tls: Credentials) -> None:
     connection.close()
 
 
-@pytest.mark.quick
 def test_peers_and_clients_communicate_over_tls(credentials: dict[str, Credentials], plain: bool) -> None:
     async def work(env: RealEnv) -> None:
         nodes = await mesh(env, 3, tls=credentials["node"])
@@ -224,7 +223,6 @@ def test_tls_and_plaintext_peers_do_not_connect(
         run(work)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
 def test_channel_binding_is_shared_and_unique(files: dict[str, Tls], version: ssl.TLSVersion) -> None:
     bindings = set()
@@ -260,7 +258,6 @@ def test_connection_without_channel_binding_is_refused(
     run(work)
 
 
-@pytest.mark.quick
 @pytest.mark.filterwarnings("ignore:ssl.TLSVersion.TLSv1_1 is deprecated")
 @pytest.mark.parametrize("old_side", ["dialing", "accepting"])
 def test_tls_below_1_2_is_refused(files: dict[str, Tls], old_side: str) -> None:
@@ -274,7 +271,6 @@ def test_tls_below_1_2_is_refused(files: dict[str, Tls], old_side: str) -> None:
         shake_hands(ends["dialing"], ends["accepting"])
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("shared_names", [(), ("shop",)])
 def test_common_name_is_ignored(tmp_path: Path, shared_names: tuple[str, ...]) -> None:
     authority = Authority(tmp_path)
@@ -286,7 +282,6 @@ def test_common_name_is_ignored(tmp_path: Path, shared_names: tuple[str, ...]) -
         shake_hands(caller, node, "shop")
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("usage", [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
 def test_key_usage_decides_whether_a_certificate_can_dial_or_accept(tmp_path: Path, usage: ObjectIdentifier) -> None:
     authority = Authority(tmp_path)

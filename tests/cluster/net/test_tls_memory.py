@@ -10,8 +10,6 @@ import pytest
 from tenure.cluster.net.tls import Credentials, TlsSession
 from tests.support.certificates import HOST, Authority
 
-pytestmark = pytest.mark.quick
-
 BIG = 1_000_000
 STATM = Path("/proc/self/statm")
 

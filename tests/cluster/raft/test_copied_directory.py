@@ -12,8 +12,6 @@ from tenure.runtime.errors import UsageError
 from tests.cluster.raft.member_requests import change, exchange, formed_group, members, start_adding
 from tests.simulation.raft.lab import World
 
-pytestmark = pytest.mark.quick
-
 
 def copied(w: World, source: str, target: str) -> None:
     """Stop both nodes and replace the data directory of `target` with a copy of that of `source`."""

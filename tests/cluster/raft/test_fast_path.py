@@ -15,8 +15,6 @@ from tests.simulation.raft.world import Simulation
 from tests.simulation.virtual.python_only import in_python
 from tests.support.seeds import first_seed
 
-pytestmark = pytest.mark.quick
-
 
 @pytest.fixture(autouse=True)
 def fast_path(monkeypatch: pytest.MonkeyPatch) -> None:

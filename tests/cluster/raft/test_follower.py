@@ -8,7 +8,7 @@ from tenure.cluster.raft import messages as m
 from tenure.cluster.raft.formats import encode_member_list
 from tests.simulation.raft.lab import World
 
-pytestmark = [pytest.mark.quick, pytest.mark.usefixtures("both_paths")]
+pytestmark = pytest.mark.usefixtures("both_paths")
 
 
 def append(w: World, term: int, prev: tuple[int, int], terms: list[int], commit: int, last: bytes = b"xx") -> None:

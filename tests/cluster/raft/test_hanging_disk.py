@@ -12,8 +12,6 @@ from tenure.cluster.raft.leader_transfer import DISK_STALL_TIMEOUTS
 from tenure.cluster.raft.messages import TIMEOUT_NOW, decode
 from tests.simulation.raft.lab import World
 
-pytestmark = pytest.mark.quick
-
 STALL_TIMEOUT_S = DISK_STALL_TIMEOUTS * ELECTION_TIMEOUT_MAX_S
 STEP_S = 0.04
 
@@ -84,7 +82,6 @@ def test_failed_transfer_is_retried_with_backoff(w: World) -> None:
     assert not w.checker.violations
 
 
-@pytest.mark.quick
 def test_entry_that_is_proposed_during_a_sync_commits_with_one_follower(w: World) -> None:
     World.work(w, "A")
     w.propose("A", "x0")

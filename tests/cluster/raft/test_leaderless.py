@@ -9,8 +9,6 @@ import pytest
 from tests.cluster.raft.member_requests import exchange, formed_group
 from tests.simulation.raft.lab import World
 
-pytestmark = pytest.mark.quick
-
 
 def no_leader_warnings(w: World, name: str, caplog: pytest.LogCaptureFixture, seconds: float = 30.0) -> list[str]:
     """Advance the clock while the connected peers reply, and return the node's `raft.no_leader` warnings."""

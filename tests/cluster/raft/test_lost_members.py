@@ -8,8 +8,6 @@ from tenure.runtime.errors import UsageError
 from tests.cluster.raft.member_requests import exchange, formed_group, members, start_adding
 from tests.simulation.raft.lab import World
 
-pytestmark = pytest.mark.quick
-
 
 def two_of_five_lost() -> World:
     """Return a group of five whose founders, A and B, lost their disks and restarted with their original settings.

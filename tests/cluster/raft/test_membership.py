@@ -20,8 +20,6 @@ from tests.simulation.raft.profiles import Profile
 from tests.simulation.raft.variants import UNMODIFIED, Variant, broken, commands
 from tests.simulation.raft.world import Simulation
 
-pytestmark = pytest.mark.quick
-
 CALM = Profile(crashes=0, mid_crashes=0, pauses=0, breaks=0, partitions=0, stalls=0, handovers=0, duration_s=600.0)
 
 

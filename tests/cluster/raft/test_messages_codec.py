@@ -11,14 +11,11 @@ from hypothesis import strategies as st
 from tenure.cluster import _peer
 from tenure.cluster.protocol.codec import frame, pack
 
-pytestmark = pytest.mark.quick
-
 numbers = st.one_of(st.integers(0, 300), st.integers(0, 2**64 - 1))
 floats = st.floats(allow_nan=False)
 entries = st.lists(st.tuples(numbers, st.binary(max_size=300)), max_size=40)
 
 
-@pytest.mark.full
 @settings(max_examples=300)
 @given(numbers, floats, numbers, numbers, numbers, entries)
 def test_append_encoding_matches_msgpack(
@@ -77,7 +74,6 @@ def test_decode_rejects_truncated_padded_and_mistyped_messages(message: list[Any
                     _peer.decode(pack([*message[:at], wrong, *message[at + 1 :]]))
 
 
-@pytest.mark.full
 @settings(max_examples=500)
 @given(
     st.one_of(

@@ -12,9 +12,6 @@ from tenure.core.limits import CLOCK_DRIFT
 from tests.simulation.raft.lab import World
 from tests.simulation.raft.variants import UNMODIFIED, Variant, commands, without
 
-pytestmark = pytest.mark.quick
-
-
 # Proposing.
 
 

@@ -8,8 +8,6 @@ from tests.cluster.raft.member_requests import change, exchange
 from tests.simulation.raft.lab import World
 from tests.simulation.raft.variants import commands
 
-pytestmark = pytest.mark.quick
-
 COMMANDS = [f"command {number:03}" for number in range(200)]
 
 

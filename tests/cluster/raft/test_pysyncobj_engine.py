@@ -15,8 +15,6 @@ from tenure.cluster.raft import RaftNode, pysyncobj_engine
 from tests.simulation.raft.lab import World
 from tests.simulation.raft.run import play
 
-pytestmark = pytest.mark.quick
-
 
 @pytest.mark.shows("R14")
 def test_other_pysyncobj_version_is_rejected() -> None:

@@ -15,8 +15,6 @@ from tenure.runtime.errors import UsageError
 from tests.simulation.raft.lab import LabEnv, World
 from tests.simulation.virtual.disk import SimDisk
 
-pytestmark = pytest.mark.quick
-
 INDEX, TERM = 40, 7
 ID = b"a restored group"
 

@@ -10,8 +10,6 @@ from tenure.runtime.errors import UsageError
 from tests.cluster.raft.member_requests import change, exchange, formed_group, members, start_adding
 from tests.simulation.raft.lab import LabNode, World
 
-pytestmark = pytest.mark.quick
-
 
 def test_node_removed_while_down_stops_on_reconnect() -> None:
     w = formed_group("ABCD")

@@ -20,7 +20,7 @@ from tests.cluster.raft.support_scenarios import elect_and_check, rules
 from tests.simulation.raft.lab import World
 from tests.simulation.raft.variants import UNMODIFIED, Variant, commands, without
 
-pytestmark = [pytest.mark.quick, pytest.mark.usefixtures("both_paths")]
+pytestmark = pytest.mark.usefixtures("both_paths")
 
 
 def without_check_files(patch: pytest.MonkeyPatch) -> None:

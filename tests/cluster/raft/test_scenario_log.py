@@ -15,7 +15,7 @@ from tests.cluster.raft.support_scenarios import commit_and_check, rules
 from tests.simulation.raft.lab import World
 from tests.simulation.raft.variants import UNMODIFIED, Variant, broken, without
 
-pytestmark = [pytest.mark.quick, pytest.mark.usefixtures("both_paths")]
+pytestmark = pytest.mark.usefixtures("both_paths")
 
 
 @pytest.fixture
@@ -241,7 +241,6 @@ class CommitsOldTerms(Replication):
 
 
 @pytest.mark.shows("I9")
-@pytest.mark.quick
 def test_old_term_entry_is_not_committed_by_counting_replicas(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(leader, "APPEND_MAX_ENTRIES", 1)
     monkeypatch.setattr(leader, "APPENDS_IN_FLIGHT_MAX", 1)
@@ -249,7 +248,6 @@ def test_old_term_entry_is_not_committed_by_counting_replicas(monkeypatch: pytes
     assert rules(figure_8(broken(CommitsOldTerms))) & {"StateMachineSafety", "AckedLost", "LeaderCompleteness"}
 
 
-@pytest.mark.full
 @pytest.mark.shows("I9")
 def test_acknowledgment_from_an_earlier_connection_commits_nothing() -> None:
     """The follower may have restarted without the entry since it sent the acknowledgment."""

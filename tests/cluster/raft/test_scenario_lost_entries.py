@@ -11,7 +11,7 @@ import pytest
 from tests.simulation.raft.lab import World
 from tests.simulation.raft.variants import UNMODIFIED, Variant, without
 
-pytestmark = [pytest.mark.quick, pytest.mark.usefixtures("both_paths")]
+pytestmark = pytest.mark.usefixtures("both_paths")
 
 
 def forget_last_record(w: World, name: str) -> None:

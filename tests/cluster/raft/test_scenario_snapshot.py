@@ -17,7 +17,7 @@ from tests.simulation.raft.lab import World
 from tests.simulation.raft.variants import UNMODIFIED, Variant, commands, without
 from tests.simulation.virtual.disk import Crash
 
-pytestmark = [pytest.mark.quick, pytest.mark.usefixtures("both_paths")]
+pytestmark = pytest.mark.usefixtures("both_paths")
 
 
 @pytest.fixture
@@ -427,7 +427,6 @@ def test_block_that_is_corrupted_during_a_transfer_stops_leader(first_block_sent
     assert name in w["A"].fatal[0]
 
 
-@pytest.mark.full
 @pytest.mark.shows("I9")
 def test_log_is_kept_until_a_snapshot_can_be_written() -> None:
     w = World("ABC", tail_bytes=0, compact_bytes=500)
@@ -448,7 +447,6 @@ def test_log_is_kept_until_a_snapshot_can_be_written() -> None:
     assert node.raft._log.first > 1
 
 
-@pytest.mark.full
 @pytest.mark.shows("I9")
 def test_follower_that_cannot_write_a_snapshot_stops_and_keeps_its_log() -> None:
     w = World("ABC", tail_bytes=0)

@@ -11,7 +11,7 @@ from tests.simulation.raft.profiles import Profile
 from tests.simulation.raft.variants import UNMODIFIED, Variant, without
 from tests.simulation.raft.world import Simulation
 
-pytestmark = [pytest.mark.quick, pytest.mark.usefixtures("both_paths")]
+pytestmark = pytest.mark.usefixtures("both_paths")
 
 # These scenarios check the effect on the other nodes, so the checks inside each node are disabled.
 CALM = Profile(
@@ -91,7 +91,6 @@ def s18_deaf_follower(variant: Variant) -> int:
     return w.checker.elections - before
 
 
-@pytest.mark.full
 @pytest.mark.shows("s18")
 def test_follower_that_receives_nothing_does_not_depose_leader() -> None:
     assert s18_deaf_follower(UNMODIFIED) == 0
@@ -115,7 +114,6 @@ def r5_paused_follower(variant: Variant) -> int:
     return max(w[name].raft.term for name in w.names) - before
 
 
-@pytest.mark.full
 @pytest.mark.shows("R5")
 def test_follower_pauses_do_not_change_term() -> None:
     assert r5_paused_follower(UNMODIFIED) == 0
@@ -145,7 +143,6 @@ def r6_isolated_leader(variant: Variant) -> bool:
     return soon
 
 
-@pytest.mark.full
 @pytest.mark.shows("R6", "E2")
 def test_isolated_leader_steps_down_within_election_timeout() -> None:
     assert not r6_isolated_leader(UNMODIFIED)
@@ -352,7 +349,6 @@ def test_grants_of_different_pre_votes_are_not_added_up() -> None:
         assert w["B"].raft.term == term
 
 
-@pytest.mark.full
 def test_leader_stops_if_it_meets_another_leader_of_its_term() -> None:
     w = World("ABC")
     w.form("A")

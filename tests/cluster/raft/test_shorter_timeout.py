@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-import pytest
-
 from tests.simulation.raft.lab import World
-
-pytestmark = pytest.mark.quick
 
 
 def restarted_with_shorter_timeout() -> World:

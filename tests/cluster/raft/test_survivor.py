@@ -6,8 +6,6 @@ import pytest
 
 from tests.simulation.raft.lab import World
 
-pytestmark = pytest.mark.quick
-
 
 @pytest.mark.shows("I8")
 def test_survivor_that_missed_last_commit_is_not_caught_up() -> None:

@@ -29,8 +29,6 @@ from tenure.runtime.io_thread import IoThread
 from tests.cluster.server.support import restore
 from tests.support import eventually
 
-pytestmark = pytest.mark.quick
-
 NODE_STATUS = NodeStatus(
     has_quorum=True,
     node_id="n1",
@@ -249,7 +247,6 @@ async def _begin(server: Any, state: bytes) -> None:
     assert server.table.cluster_id
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("has_quorum", [True, False])
 def test_backup_without_a_quorum_is_dated_by_the_last_write(has_quorum: bool) -> None:
     """A restore reports the writes after that date as lost, and the other nodes may have accepted some."""

@@ -11,8 +11,6 @@ from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.server.server import Server
 from tests.cluster.server.support import restore
 
-pytestmark = pytest.mark.quick
-
 
 class Recorded(LocalLog):
     def __init__(self, server: Server, commands: list[bytes]) -> None:

@@ -9,8 +9,6 @@ import pytest
 
 from tenure.cluster.server.cluster_time import ClusterClock
 
-pytestmark = pytest.mark.quick
-
 
 class EarlyBaseClock(ClusterClock):
     """An unsafe clock that sets its base on election, before the batches that precede its epoch entry are applied."""

@@ -11,8 +11,6 @@ from tenure.cluster.local import LocalNode
 from tenure.cluster.protocol.codes import Op, Status
 from tests.cluster.server.support import NAME, Client, acquisition, hold_back, run_on_node, turns
 
-pytestmark = pytest.mark.quick
-
 MINE, OTHERS, BUSY = b"m" * 16, b"o" * 16, b"h" * 16
 SECOND = b"job2"
 

@@ -13,8 +13,6 @@ from tenure.cluster.server.server import Server
 from tests.cluster.server.support_format_levels import Group, formed_group, table
 from tests.simulation.cluster.mutants.leases import epoch_entry_is_a_base
 
-pytestmark = pytest.mark.quick
-
 ROUNDING_MS = 2
 
 

@@ -20,8 +20,6 @@ from tenure.cluster.server.watches.events import BATCH_COST_BYTES, SCAN_MAX, Eve
 from tenure.cluster.server.watches.watch_handler import WatchHandler
 from tests.cluster.server.support import RawClient, acquire, restore, run_on_node, turns
 
-pytestmark = pytest.mark.quick
-
 
 def event(name: bytes, kind: int = Event.GRANTED) -> bytes:
     return pack([int(kind), name, 0, 7, b"host:1", 0])
@@ -155,7 +153,6 @@ def test_short_lease_expiry_is_not_delayed_by_longer_lease() -> None:
     run_on_node(scenario)
 
 
-@pytest.mark.full
 def test_backlog_of_expired_leases_is_swept_promptly(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each sweep removes a limited number of leases, so the next sweep must follow without the usual delay."""
     monkeypatch.setattr(context_module, "LeaseTable", functools.partial(LeaseTable, sweep_max=2))

@@ -18,8 +18,6 @@ from tenure.runtime.errors import CoordinationError
 from tests.cluster.server.support_format_levels import Group, formed_group, table
 from tests.simulation.raft.variants import SKIPS_UNKNOWN_FORMAT, UNMODIFIED, Variant
 
-pytestmark = pytest.mark.quick
-
 NEWER = bytes([FORMAT_LEVEL + 1]) + batch_of(pack([int(Op.TICK)]), 1, 5_000)[1:]
 
 

@@ -4,13 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-import pytest
-
 from tenure.cluster.local import LocalNode
 from tenure.cluster.protocol.codes import Op, Status
 from tests.cluster.server.support import NAME, Client, run_on_node, turns
-
-pytestmark = pytest.mark.quick
 
 
 def id_of(number: int) -> bytes:

@@ -21,8 +21,6 @@ from tenure.cluster.protocol.operations import ARGUMENTS, FIELDS
 from tenure.cluster.protocol.status import NodeStatus
 from tests.cluster.server.support import RawClient, acquire, run_on_node, turns
 
-pytestmark = pytest.mark.quick
-
 U63, U64_MAX = 1 << 63, (1 << 64) - 1
 
 

@@ -27,8 +27,6 @@ from tenure.core.index import (
 from tests.cluster.client.support import World, simulate
 from tests.cluster.server.support import BIG, RawClient, committed, run_on_node
 
-pytestmark = pytest.mark.quick
-
 WANT = Want("list", (("q", NUMBER_MAX),), 0, 1)
 MOMENT_S = 0.01
 

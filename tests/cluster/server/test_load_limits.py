@@ -17,8 +17,6 @@ from tenure.cluster.protocol.status import NodeStatus
 from tenure.cluster.server.waiting.wait_queues import QueuedAcquire
 from tests.cluster.server.support import RawClient, acquire, hold_back, run_on_node, turns
 
-pytestmark = pytest.mark.quick
-
 
 async def until(done: Callable[[], bool]) -> None:
     for _ in range(10_000):

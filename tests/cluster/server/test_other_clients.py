@@ -18,7 +18,7 @@ from tenure.core.backend import Write
 from tenure.core.index import Position
 from tests.cluster.server.support import NAME, Client, acquisition, run_on_node
 
-pytestmark = [pytest.mark.quick, pytest.mark.shows("J6")]
+pytestmark = pytest.mark.shows("J6")
 
 HOLDER, OTHER = b"H" * 16, b"O" * 16
 QUERIES: list[list[Any]] = [

@@ -12,8 +12,6 @@ from tenure.cluster.server.watches.events import Page
 from tenure.cluster.server.watches.record_changes import RecordChanges
 from tests.ext.table.table_client import TableClient, ident
 
-pytestmark = pytest.mark.quick
-
 
 class Writer:
     """Writes records and adds them to the change history, as the Raft leader does."""

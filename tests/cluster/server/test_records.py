@@ -14,8 +14,6 @@ from tenure.cluster.protocol.limits import (
 from tenure.core.limits import RECORD_VALUE_MAX_BYTES
 from tests.cluster.server.support import BIG, RawClient, acquire, committed, run_on_node, turns
 
-pytestmark = pytest.mark.quick
-
 
 def put(write: int, value: bytes, key: bytes = b"key") -> list[object]:
     return [int(Op.RECORD_PUT), write.to_bytes(16, "big"), key, value, b"", 0, None, None]

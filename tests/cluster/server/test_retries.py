@@ -10,8 +10,6 @@ from tenure.cluster.local import LocalNode
 from tenure.cluster.protocol.codes import Op, Status
 from tests.cluster.server.support import NAME, Client, acquisition, hold_back, run_on_node, turns
 
-pytestmark = pytest.mark.quick
-
 
 @pytest.mark.shows("I5")
 def test_retry_by_holder_skips_wait_queue() -> None:

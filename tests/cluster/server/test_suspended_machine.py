@@ -14,8 +14,6 @@ from tenure.cluster.platform.env import RealEnv
 from tests.cluster.client.fake_cluster import pause
 from tests.simulation.virtual.loop import VirtualLoop
 
-pytestmark = pytest.mark.quick
-
 
 class SuspendedEnv(RealEnv):
     """An ``Env`` in virtual time whose ``suspend`` method advances the clock without firing timers."""

@@ -6,8 +6,6 @@ import pytest
 
 from tests.cluster.server.support_wait_queues import Bench
 
-pytestmark = pytest.mark.quick
-
 
 @pytest.fixture
 def bench() -> Bench:

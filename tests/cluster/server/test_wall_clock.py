@@ -21,8 +21,6 @@ from tenure.runtime.errors import CoordinationError
 from tests.cluster.server.support_format_levels import Bound
 from tests.simulation.raft.lab import LabNode, World
 
-pytestmark = pytest.mark.quick
-
 INVALID_WALL_CLOCKS = [4294967296.0, -5.0, -0.001, 2.0**64 / 1000]
 
 

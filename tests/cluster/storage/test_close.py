@@ -19,8 +19,6 @@ from tests.cluster.storage.support import new_storage
 from tests.simulation.virtual.disk import Crash, SimDisk
 from tests.simulation.virtual.stepped import SteppedEnv
 
-pytestmark = pytest.mark.quick
-
 
 def test_close_makes_pending_entries_durable() -> None:
     drive, env, storage = new_storage()

@@ -13,8 +13,6 @@ from tenure.runtime.errors import CoordinationError
 from tests.cluster.storage.random_history import RandomHistory
 from tests.simulation.virtual.disk import Crash, SimDisk
 
-pytestmark = pytest.mark.quick
-
 
 def run_until_crash(
     history: RandomHistory | None, drive: SimDisk, seed: int, durability: Durability, steps: int
@@ -37,7 +35,6 @@ def run_until_crash(
     return history
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(("durability", "power"), [("fsync", True), ("fsync", False), ("process", False)])
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.shows("I9")
@@ -72,7 +69,6 @@ def test_repeated_crashes_lose_nothing_acknowledged(seed: int) -> None:
             drive.crash_process()
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("number", [errno.EIO, errno.ENOSPC])
 @pytest.mark.parametrize("durability", ["fsync", "process"])
 @pytest.mark.shows("I9")

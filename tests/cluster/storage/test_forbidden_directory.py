@@ -9,8 +9,6 @@ import pytest
 
 from tests.support.unprivileged import run_unprivileged
 
-pytestmark = pytest.mark.quick
-
 CLOSED = """
 import asyncio, os, sys
 
@@ -46,7 +44,6 @@ except UsageError as error:
 """
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("mode", [0o000, 0o500])
 def test_inaccessible_directory_raises_usage_error(mode: int) -> None:
     # tmp_path is not used, because the unprivileged user could not enter it.

@@ -196,10 +196,7 @@ class OnRealDisk(JournalMachine):
         shutil.rmtree(self.path)
 
 
-@pytest.mark.full
-@pytest.mark.parametrize(
-    ("machine", "examples"), [pytest.param(InMemory, 40, marks=pytest.mark.quick), (OnSimDisk, 60), (OnRealDisk, 8)]
-)
+@pytest.mark.parametrize(("machine", "examples"), [(InMemory, 40), (OnSimDisk, 60), (OnRealDisk, 8)])
 def test_journal_behaves_like_list(machine: type[JournalMachine], examples: int) -> None:
     run_state_machine_as_test(
         machine,
@@ -211,7 +208,6 @@ def test_journal_behaves_like_list(machine: type[JournalMachine], examples: int)
     )
 
 
-@pytest.mark.quick
 def test_non_consecutive_entry_is_rejected() -> None:
     storage = open_storage(SteppedEnv(SimDisk(), random.Random(1)).port, None, "memory")
     storage.journal.add(b"a", 7, 1)
@@ -227,7 +223,6 @@ def test_non_consecutive_entry_is_rejected() -> None:
     assert storage.journal[:] == [(b"c", 7, 2)]
 
 
-@pytest.mark.quick
 def test_cleared_journal_stays_empty_and_accepts_entries() -> None:
     drive = SimDisk()
     env = SteppedEnv(drive, random.Random(1))
@@ -243,7 +238,6 @@ def test_cleared_journal_stays_empty_and_accepts_entries() -> None:
     assert storage.journal[:] == [(b"a", 1, 0)]
 
 
-@pytest.mark.quick
 def test_term_and_vote_are_stored_in_meta() -> None:
     storage = open_storage(SteppedEnv(SimDisk(), random.Random(1)).port, None, "memory")
     storage.journal.setCurrentTerm(4, "a")
@@ -253,7 +247,6 @@ def test_term_and_vote_are_stored_in_meta() -> None:
     assert storage.journal.getVotedForNodeId() is None
 
 
-@pytest.mark.quick
 def test_commit_index_is_not_stored() -> None:
     storage = open_storage(SteppedEnv(SimDisk(), random.Random(1)).port, None, "memory")
     assert storage.journal.getRaftCommitIndex() == 1

@@ -13,8 +13,6 @@ from tenure.cluster.storage import Meta, StorageDamaged
 from tenure.cluster.storage.meta import MAGIC, NAME, NEW, VERSION, PersistentState, decode, encode
 from tests.simulation.virtual.disk import SimDisk
 
-pytestmark = pytest.mark.quick
-
 STATE = PersistentState(7, "10.0.0.1:9000", b"i" * 16, b"c" * 16, {"b:2": b"B" * 16, "a:1": b"A" * 16}, True, 5)
 
 

@@ -17,8 +17,6 @@ from tenure.runtime.errors import UsageError
 from tests.simulation.virtual.disk import Crash, SimDisk
 from tests.simulation.virtual.stepped import SteppedEnv
 
-pytestmark = pytest.mark.quick
-
 STATE = PersistentState(term=4, incarnation=b"i" * 16, cluster_id=b"c" * 16, formed={"a": b"", "b": b""})
 SNAPSHOT = (9, 4, b"state" * 400_000)
 
@@ -41,7 +39,6 @@ def test_initialized_directory_opens_with_given_state() -> None:
     storage.close()
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("crash", [SimDisk.crash_process, SimDisk.crash_power])
 def test_crash_during_initialization_is_never_mistaken_for_empty(crash: Callable[[SimDisk], None]) -> None:
     """If a half-initialized directory looked empty, a single-node group would skip the grace period and
@@ -174,7 +171,6 @@ def test_voters_data_stays_set_aside_through_power_cuts_and_an_abandoned_catch_u
     assert call > 10
 
 
-@pytest.mark.full
 def test_snapshot_that_was_set_aside_can_be_read() -> None:
     drive = SimDisk()
     initialize(drive)

@@ -24,8 +24,6 @@ from tenure.runtime.errors import CoordinationError, UsageError
 from tests.simulation.virtual.disk import SimDisk
 from tests.simulation.virtual.stepped import SteppedEnv
 
-pytestmark = pytest.mark.quick
-
 SEGMENT_BYTES = 1024
 
 

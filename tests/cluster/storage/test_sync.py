@@ -14,8 +14,6 @@ from tests.cluster.storage.support import new_storage
 from tests.simulation.virtual.disk import SimDisk
 from tests.simulation.virtual.stepped import START_S, SteppedEnv
 
-pytestmark = pytest.mark.quick
-
 
 def calls_of(drive: SimDisk, since: int) -> list[str]:
     return [entry.split()[0] for entry in drive.log[since:]]

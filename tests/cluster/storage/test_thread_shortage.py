@@ -9,8 +9,6 @@ import pytest
 
 from tenure.cluster.platform.env import RealEnv
 
-pytestmark = pytest.mark.quick
-
 
 @pytest.mark.parametrize("kind", ["on_disk_thread", "on_work_thread"])
 def test_thread_start_failure_is_reported_and_next_job_runs(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,8 +13,6 @@ from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.storage import Durability, Entry, Storage, open_storage
 from tenure.runtime.env import new_loop
 
-pytestmark = pytest.mark.quick
-
 ROUNDS = 200
 
 

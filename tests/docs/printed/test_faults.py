@@ -279,12 +279,10 @@ def world(forker: socket.socket, tmp_path: Path) -> Iterator[World]:
     sys.stdout.write((tmp_path / "log").read_text()[-5000:])
 
 
-@pytest.mark.quick
 def test_no_printed_program_is_left_out() -> None:
     assert set(declarations()) == {program.name for program in PROGRAMS} | set(LEFT_OUT)
 
 
-@pytest.mark.quick
 def test_every_endless_leader_sends_heartbeats() -> None:
     leaders = [program.source(1) for program in PROGRAMS if program.kind == "leader"]
     assert not [source for source in leaders if "pause=1" not in source and "heartbeat()" not in source]

@@ -16,8 +16,6 @@ from tests.electors.leadership.support import NAME, ranked
 from tests.electors.leadership.support_simulated import Service
 from tests.simulation.elections.worker import hang_for
 
-pytestmark = pytest.mark.quick
-
 BOTH_TOOLS = pytest.mark.parametrize("tool", ["leader", "supervisor"])
 
 
@@ -94,6 +92,7 @@ def test_pauses_count_toward_no_limit_and_one_error_is_retried_in_place(service:
     assert len(set(replica.tokens)) == 1
 
 
+@pytest.mark.quick
 def test_second_error_in_a_row_hands_over(service: Service) -> None:
     first = Replica(service, in_turn(succeed, fail), pause=5)
     second = Replica(service, succeed, pause=3600)
@@ -111,6 +110,7 @@ def test_errors_back_off_and_are_reported_whatever_the_pause(service: Service, t
     assert (replica.gaps()[0], replica.gaps()[-1]) == (1, 30 if pause or tool == "leader" else 1)
 
 
+@pytest.mark.quick
 @pytest.mark.shows("P2")
 def test_standby_takes_over_from_an_endless_function_that_returns(
     service: Service, caplog: pytest.LogCaptureFixture
@@ -149,6 +149,7 @@ def test_running_is_a_success_only_if_the_function_has_never_sent_a_heartbeat(
     assert service.problems() == problems
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("pause", [None, 1])
 def test_timeout_is_a_problem_until_the_next_success(
     service: Service, caplog: pytest.LogCaptureFixture, pause: int | None
@@ -225,7 +226,7 @@ def test_endless_function_recovers_although_its_workers_are_recycled_within_30_s
     assert not service.problems()
 
 
-@pytest.mark.parametrize("fails_after_s", [0, pytest.param(130, marks=pytest.mark.full)])
+@pytest.mark.parametrize("fails_after_s", [0, 130])
 def test_successes_in_one_slot_do_not_hide_another_that_never_works(service: Service, fails_after_s: int) -> None:
     async def fail_later() -> None:
         await asyncio.sleep(fails_after_s)

@@ -29,8 +29,6 @@ from tenure.testing import FakeCoordinator
 from tests.strategic.support import candidates_of, dead_candidate, standing
 from tests.support import eventually
 
-pytestmark = pytest.mark.quick
-
 NAME = "consumer"
 AFTER_S = 30
 
@@ -183,7 +181,6 @@ def test_dead_candidate_does_not_preempt(election: Election) -> None:
     assert election.terms() == ["rank2"]
 
 
-@pytest.mark.full
 def test_restarts_under_one_node_id_do_not_add_up(election: Election) -> None:
     assert election.start(2).wait(20)
     for _ in range(4):
@@ -313,7 +310,6 @@ def test_invalid_combination_is_refused(tenure_fake: FakeCoordinator, kind: Any,
         kind(tenure_fake, NAME, **options)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(("max_leaders", "shares"), [(1, (1 / 6, 2 / 6, 3 / 6)), (2, (25 / 60, 44 / 60, 51 / 60))])
 def test_granted_leases_follow_the_weights(tenure_fake: FakeCoordinator, max_leaders: int, shares: Any) -> None:
     """The shares for two slots are those of drawing twice without replacement."""

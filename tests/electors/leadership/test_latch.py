@@ -27,8 +27,6 @@ from tenure.testing import FakeCoordinator
 from tests.electors.support_tasks import spin_loop, waiting
 from tests.support import eventually
 
-pytestmark = pytest.mark.quick
-
 WITHIN_S = 10.0
 
 
@@ -164,6 +162,7 @@ def test_async_callback_can_close_its_latch(which: str, by: str) -> None:
         assert is_free(coordinator)
 
 
+@pytest.mark.quick
 @pytest.mark.skipif(sys.version_info < (3, 12), reason="eager tasks require Python 3.12")
 def test_eager_callback_can_close_its_latch() -> None:
     async def main(coordinator: Any) -> None:

@@ -14,8 +14,6 @@ from tenure import LeaderLatch
 from tenure.electors.leadership.latch import AsyncLeaderLatch
 from tests.support import eventually
 
-pytestmark = pytest.mark.quick
-
 WITHIN_S = 10.0
 
 

@@ -12,8 +12,6 @@ from tenure.electors.runs.background import background
 from tenure.testing import FakeCoordinator
 from tests.support import eventually
 
-pytestmark = pytest.mark.quick
-
 
 def test_async_work_is_cancelled_on_loss_and_restarted(tenure_fake: FakeCoordinator) -> None:
     tokens: list[int] = []

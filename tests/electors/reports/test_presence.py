@@ -48,7 +48,6 @@ def count_calls(coordinator: tenure.Coordinator) -> Counter[str]:
     return counts
 
 
-@pytest.mark.quick
 def test_a_latch_is_listed_with_its_leader_its_standbys_and_the_reason(fleet: Fleet) -> None:
     for rank, node_id in enumerate("abc"):
         fleet.latch(node_id, strategy=RankedStrategy(), rank=rank)
@@ -62,7 +61,6 @@ def test_a_latch_is_listed_with_its_leader_its_standbys_and_the_reason(fleet: Fl
     assert (found.strategy, found.choice) == ("RankedStrategy", lease._state.choice)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("others", ["", "bc"])
 def test_a_killed_leader_is_never_a_standby_and_its_lease_is_said_to_have_expired(fleet: Fleet, others: str) -> None:
     fleet.latch("a")
@@ -85,7 +83,6 @@ def test_a_killed_leader_is_never_a_standby_and_its_lease_is_said_to_have_expire
     fleet.until(lambda: not elections(fleet.observer)["consumer"].lost_leases)
 
 
-@pytest.mark.quick
 def test_a_process_that_has_just_released_its_lease_is_a_standby_before_it_reports_that(fleet: Fleet) -> None:
     process = fleet.process("a")
     participant = reporter.ElectionReporter(process, "consumer", "leader", tenure.ElectionOptions())
@@ -96,7 +93,6 @@ def test_a_process_that_has_just_released_its_lease_is_a_standby_before_it_repor
     assert (found.standbys, found.lost_leases) == (("a",), ())
 
 
-@pytest.mark.quick
 def test_a_killed_standby_is_not_listed_once_its_report_is_overdue(fleet: Fleet) -> None:
     fleet.latch("a")
     fleet.leader()
@@ -108,7 +104,6 @@ def test_a_killed_standby_is_not_listed_once_its_report_is_overdue(fleet: Fleet)
         without_loop(request_step_down(fleet.observer, "consumer"))
 
 
-@pytest.mark.quick
 def test_a_killed_supervisor_is_a_standby_no_longer_than_its_lease_time(fleet: Fleet) -> None:
     process = fleet.process("a")
     with tenure.Supervisor(process, list, print, name="tenants", lease_time=5):
@@ -118,7 +113,6 @@ def test_a_killed_supervisor_is_a_standby_no_longer_than_its_lease_time(fleet: F
         assert fleet.participants("tenants") == []
 
 
-@pytest.mark.quick
 def test_run_if_leader_makes_two_requests_and_its_names_are_published_at_a_limited_rate(fleet: Fleet) -> None:
     process = fleet.process("web")
     elector, counts = tenure.LeaderElector(process), count_calls(process)
@@ -170,7 +164,6 @@ def test_a_thousand_latches_are_one_record_one_watcher_and_a_few_listings(fleet:
     asyncio.run(main())
 
 
-@pytest.mark.quick
 def test_a_report_that_is_too_large_loses_details_before_elections() -> None:
     randomness = random.Random(1)
 
@@ -187,7 +180,6 @@ def test_a_report_that_is_too_large_loses_details_before_elections() -> None:
     assert 1000 < len(stored_entries(5000)) < 5000
 
 
-@pytest.mark.quick
 def test_an_entry_that_is_seen_twice_counts_once() -> None:
     failures = reports.Failures("web", "KeyError", 9, 1.0, (6.0, 7.0, 8.0, 9.0))
     entry = reports.ElectionEntry(
@@ -196,7 +188,6 @@ def test_an_entry_that_is_seen_twice_counts_once() -> None:
     assert reports.merged([entry, entry]) == entry
 
 
-@pytest.mark.quick
 def test_a_report_of_format_1_with_fields_of_a_later_release_stays_readable(fleet: Fleet) -> None:
     line = (
         b'{"name":"consumer","kind":"latch","node_id":"web","at":9,"died":9,"later":1,'
@@ -207,7 +198,6 @@ def test_a_report_of_format_1_with_fields_of_a_later_release_stays_readable(flee
     assert fleet.problems() == ["election/consumer:failing"]
 
 
-@pytest.mark.quick
 def test_the_records_are_out_of_sight(fleet: Fleet) -> None:
     records = fleet.observer.records
     with records.watch() as watch:
@@ -221,7 +211,6 @@ def test_the_records_are_out_of_sight(fleet: Fleet) -> None:
     assert [each.name for each in fleet.observer.leases()] == ["consumer"]
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("value", [b"", b"[]\n", b'{"format":2,"at":1}\n', b'{"format":1,"at":1}\nnot compressed'])
 def test_unreadable_records_are_ignored(fleet: Fleet, value: bytes) -> None:
     for key in (reports.PROCESSES + b"other", reports.PAST, reports.STEP_DOWNS):
@@ -231,7 +220,6 @@ def test_unreadable_records_are_ignored(fleet: Fleet, value: bytes) -> None:
     assert fleet.seen_during(5) == []
 
 
-@pytest.mark.quick
 def test_full_storage_affects_neither_the_latch_nor_closing(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
     process, refused = fleet.process("web"), list[object]()
 
@@ -252,7 +240,6 @@ def test_full_storage_affects_neither_the_latch_nor_closing(fleet: Fleet, monkey
         assert list(elections(fleet.observer)) == ["consumer"]
 
 
-@pytest.mark.quick
 def test_an_outage_delays_closing_no_longer_than_the_last_write_may_take(fleet: Fleet) -> None:
     process = fleet.process("web")
     tenure.LeaderElector(process).run_if_leader("report", int)
@@ -263,7 +250,6 @@ def test_an_outage_delays_closing_no_longer_than_the_last_write_may_take(fleet: 
     assert process._backend.loop.stopped
 
 
-@pytest.mark.quick
 def test_publishing_starts_no_thread_and_does_not_keep_a_coordinator_open() -> None:
     coordinator = tenure.local()
     loop, threads = coordinator._backend.loop, set(threading.enumerate())
@@ -273,7 +259,6 @@ def test_publishing_starts_no_thread_and_does_not_keep_a_coordinator_open() -> N
     eventually(lambda: gc.collect() >= 0 and loop.stopped, WITHIN_S)
 
 
-@pytest.mark.quick
 def test_liveness_is_judged_by_the_clock_of_the_backend(monkeypatch: pytest.MonkeyPatch) -> None:
     with tenure.connect("memory://skewed") as reader, tenure.connect("memory://skewed") as behind:
         loop = behind._backend.loop
@@ -287,7 +272,6 @@ def test_liveness_is_judged_by_the_clock_of_the_backend(monkeypatch: pytest.Monk
             eventually(lambda: [len(each.standbys) for each in elections(reader).values() if each.leaders] == [1], 30)
 
 
-@pytest.mark.quick
 def test_only_an_election_without_participants_can_be_forgotten_and_it_returns_when_used(fleet: Fleet) -> None:
     latch = fleet.latch("web")
     with pytest.raises(ElectionRefused, match="still has participants, such as web"):
@@ -305,7 +289,6 @@ def test_only_an_election_without_participants_can_be_forgotten_and_it_returns_w
     assert elections(fleet.observer)["consumer"].state == "stopped"
 
 
-@pytest.mark.quick
 def test_a_leader_keeps_its_lease_until_it_has_stopped_and_the_request_spares_later_leaders(fleet: Fleet) -> None:
     stopping, stopped = threading.Event(), threading.Event()
 
@@ -329,7 +312,6 @@ def test_a_leader_keeps_its_lease_until_it_has_stopped_and_the_request_spares_la
     assert first.lease is lease
 
 
-@pytest.mark.quick
 def test_a_step_down_that_cannot_work_is_refused(fleet: Fleet) -> None:
     def request(name: str, **choice: Any) -> str:
         return without_loop(request_step_down(fleet.observer, name, **choice)).node_id
@@ -351,7 +333,6 @@ def test_a_step_down_that_cannot_work_is_refused(fleet: Fleet) -> None:
     assert (request("consumer", slot=1), request("consumer", node_id="a")) == ("b", "a")
 
 
-@pytest.mark.quick
 def test_a_holder_without_a_latch_can_be_asked_to_step_down(
     tenure_fake: FakeCoordinator, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -23,8 +23,6 @@ from tenure.runtime.errors import (
 from tests.electors.stub_coordinator import StubAsyncLease, StubCoordinator, lost_run
 from tests.electors.support_tasks import raising, spin_loop, waiting
 
-pytestmark = pytest.mark.quick
-
 
 def make_elector(**options: Any) -> tuple[Any, AsyncLeaderElector]:
     coordinator: Any = StubCoordinator()

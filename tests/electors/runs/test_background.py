@@ -14,8 +14,6 @@ from tenure.electors.runs import background as _background
 from tenure.runtime.thread_pool import ThreadPool
 from tests.support import eventually
 
-pytestmark = pytest.mark.quick
-
 
 def test_blocking_latch_callbacks_do_not_starve_other_latches_or_futures(
     monkeypatch: pytest.MonkeyPatch,

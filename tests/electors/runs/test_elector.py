@@ -31,8 +31,6 @@ from tenure.runtime.errors import (
 )
 from tests.electors.stub_coordinator import StubCoordinator, StubLease, lost_run
 
-pytestmark = pytest.mark.quick
-
 
 def make_elector(options: ElectionOptions | None = None) -> tuple[Any, LeaderElector]:
     coordinator: Any = StubCoordinator()

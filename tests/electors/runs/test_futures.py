@@ -26,8 +26,6 @@ from tenure.runtime.thread_pool import ThreadPool, run_in_pool
 from tenure.testing import FakeCoordinator
 from tests.support import eventually
 
-pytestmark = pytest.mark.quick
-
 WITHIN_S = 10.0
 
 

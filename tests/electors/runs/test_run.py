@@ -16,8 +16,6 @@ from tenure.electors.results import ActionFailed, Elected, LeaseLost, RunResult,
 from tenure.electors.runs.run import ElectorRun
 from tests.electors.stub_coordinator import StubLost, lost_run
 
-pytestmark = pytest.mark.quick
-
 
 @dataclass
 class Stub:

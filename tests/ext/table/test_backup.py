@@ -29,7 +29,6 @@ from tests.ext.table.table_client import (
     session_renew,
 )
 
-pytestmark = pytest.mark.quick
 RESTORE = 31
 CLUSTER = b"c" * 16
 

@@ -31,9 +31,6 @@ from tests.ext.table.table_client import (
     session_open,
 )
 
-pytestmark = pytest.mark.quick
-
-
 # Headers
 
 

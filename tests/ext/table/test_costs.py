@@ -23,8 +23,6 @@ from tests.ext.table.table_client import (
     session_renew,
 )
 
-pytestmark = pytest.mark.quick
-
 
 def claim(name: bytes, by: int, lease_ms: int) -> list[Any]:
     return acquire(name, by, lease_ms=lease_ms, max_leaders=MAX_LEADERS_MAX, node=b"w")
@@ -52,7 +50,6 @@ def ms_to_acquire_all(live: int, lapsed: int) -> float:
     return min(took)
 
 
-@pytest.mark.full
 @pytest.mark.shows("I7")
 def test_removing_expired_group_leases_takes_linear_time() -> None:
     """Scanning past the live holders for each expired lease used to take 25 times as long."""
@@ -134,7 +131,6 @@ def test_group_is_restored_regardless_of_slot_grant_order(order: str) -> None:
                     table.restore(pack(late))
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("what", ["metadata", "names"])
 def test_memory_stays_bounded_when_leases_change_size(what: str) -> None:
     table, token, most = fresh(), 1, 0

@@ -25,8 +25,6 @@ from tests.ext.table.table_client import (
     release,
 )
 
-pytestmark = pytest.mark.quick
-
 
 @pytest.mark.shows("I4")
 def test_extension_keeps_token_and_counts_from_now(client: TableClient) -> None:

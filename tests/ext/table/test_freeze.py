@@ -21,8 +21,6 @@ from tests.ext.table.model import Model
 from tests.ext.table.random_scripts import BatchGenerator, TableComparison, run_script
 from tests.ext.table.table_client import EPOCH, acquire, delete, put, release
 
-pytestmark = pytest.mark.quick
-
 
 def with_records(count: int, seed: int = 0) -> LeaseTable:
     table = LeaseTable(seed=seed, writes_max=10)
@@ -77,7 +75,6 @@ def test_freeze_of_empty_table_and_during_index_growth() -> None:
 
 @pytest.mark.parametrize("seed", range(30))
 @pytest.mark.shows("I6")
-@pytest.mark.full
 def test_frozen_tables_survive_random_scripts(seed: int) -> None:
     """Several frozen tables exist at the same time, so every change must preserve the old data for each of them."""
     rng = random.Random(seed)
@@ -129,7 +126,6 @@ def test_each_record_of_a_nearly_full_small_index_is_serialized_once() -> None:
     assert all(with_records(52, seed).snapshot() == expected for seed in range(300))
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("fill", [filled, with_records])
 def test_freeze_time_is_independent_of_table_size(fill: Callable[[int], LeaseTable]) -> None:
     """Freezing a table of five million leases used to take 0.5 s."""
@@ -147,7 +143,6 @@ def test_freeze_time_is_independent_of_table_size(fill: Callable[[int], LeaseTab
     assert many < 20 * few, f"{many:.3f} ms against {few:.3f} ms"
 
 
-@pytest.mark.full
 def test_serializing_frozen_table_releases_gil() -> None:
     table = filled(100_000)
     expected = table.snapshot()

@@ -108,7 +108,6 @@ def continue_with_model(table: LeaseTable, generator: BatchGenerator) -> None:
         generator.record_replies(comparison.play(generator.next_batch())[0])
 
 
-@pytest.mark.quick
 @given(st.binary(max_size=300))
 @settings(max_examples=300)
 @pytest.mark.shows("I7")
@@ -129,7 +128,6 @@ def test_arbitrary_operations_match_model(operations: list[bytes], stamp: int) -
     comparison.play(batch(operations, stamp, 1))
 
 
-@pytest.mark.quick
 @given(st.binary(max_size=300))
 @settings(max_examples=300)
 def test_arbitrary_bytes_are_rejected_as_snapshot(data: bytes) -> None:

@@ -16,8 +16,6 @@ from tenure.cluster.protocol.limits import FORMAT_LEVEL
 
 ROOT = Path(__file__).resolve().parents[3]
 
-pytestmark = pytest.mark.quick
-
 
 def test_compiled_modules_match_current_protocol() -> None:
     """If this test fails, rebuild the extensions with ``python setup.py build_ext --inplace``."""

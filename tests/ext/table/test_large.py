@@ -25,9 +25,7 @@ from tests.ext.table.table_client import (
 )
 
 
-@pytest.mark.parametrize(
-    ("names", "batches"), [(40, 300), (300, 200), pytest.param(6_000, 60, marks=pytest.mark.quick)]
-)
+@pytest.mark.parametrize(("names", "batches"), [(40, 300), (300, 200), (6_000, 60)])
 @pytest.mark.shows("I1", "I4")
 def test_random_churn_while_index_grows(names: int, batches: int) -> None:
     """Compare all replies and expiries with a dict. Few names cause long probe sequences, and many grow the index."""
@@ -71,7 +69,6 @@ def test_random_churn_while_index_grows(names: int, batches: int) -> None:
     assert {row[0]: row[2] for row in all_rows(table)} == {name: token for name, (_, token, _) in held.items()}
 
 
-@pytest.mark.quick
 @pytest.mark.shows("I1")
 def test_held_names_are_found_at_every_step_of_index_growth() -> None:
     """Many seeds are tried, because the hash seed determines whether a probe sequence wraps into migrated slots."""
@@ -96,7 +93,6 @@ def all_rows(table: LeaseTable) -> Iterator[tuple[object, ...]]:
         yield from rows
 
 
-@pytest.mark.quick
 @pytest.mark.shows("I7")
 def test_sessions_with_many_leases_are_swept_in_order() -> None:
     """Three sessions expire in the same batch, and their leases are swept in one global order, in limited steps."""

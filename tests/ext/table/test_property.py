@@ -37,7 +37,6 @@ def play(rng: random.Random, batches: int) -> None:
     run_script(comparison, generator, batches)
 
 
-@pytest.mark.quick
 @given(st.randoms(use_true_random=False))
 @settings(max_examples=60, suppress_health_check=QUIET)
 @pytest.mark.shows("I1", "I2", "I3", "I4", "I5", "I6", "I7", "I10")
@@ -45,7 +44,6 @@ def test_table_and_model_agree_on_short_scripts(rng: random.Random) -> None:
     play(rng, 10)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.shows("I1", "I2", "I3", "I4", "I5", "I6", "I7", "I10")
 def test_table_and_model_agree(seed: int) -> None:

@@ -28,8 +28,6 @@ from tests.ext.table.table_client import (
     session_renew,
 )
 
-pytestmark = pytest.mark.quick
-
 
 @pytest.fixture
 def table() -> LeaseTable:
@@ -100,7 +98,6 @@ def test_pages_list_every_occupant_once(table: LeaseTable, client: TableClient) 
 
 
 @pytest.mark.parametrize("seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.campaign) for seed in range(3, 8))])
-@pytest.mark.full
 def test_stable_leases_are_listed_once_despite_concurrent_changes(seed: int) -> None:
     """This must hold while the table sorts its names, while the index grows, and when the cursor's lease is gone."""
     rng = random.Random(seed)
@@ -153,7 +150,6 @@ def test_page_skips_limited_number_of_expired_leases() -> None:
     assert table.scan(b"", b"", 0, 1_000, 100) == ([], (b"over-09999", 0))
 
 
-@pytest.mark.full
 def test_scan_is_not_slower_during_index_growth() -> None:
     """Compare the scan time when half of the index has been migrated with the time after the migration."""
     # The index grows when 13/16 of its 2**19 slots are full. The first round stops halfway through the migration.
@@ -173,7 +169,6 @@ def test_scan_is_not_slower_during_index_growth() -> None:
 
 
 @pytest.mark.parametrize("seed", range(8))
-@pytest.mark.full
 def test_stable_records_are_listed_once_despite_concurrent_writes(seed: int) -> None:
     rng = random.Random(seed)
     table = LeaseTable()
@@ -207,7 +202,6 @@ def test_stable_records_are_listed_once_despite_concurrent_writes(seed: int) -> 
     assert [row[1:] for row in whole] == [table.record(row[0]) for row in whole]
 
 
-@pytest.mark.full
 def test_record_listing_takes_one_call_once_sorted() -> None:
     table = LeaseTable()
     client = TableClient(table)
@@ -308,7 +302,6 @@ def compare_reads(table: LeaseTable, model: Model, rng: random.Random) -> None:
     assert (table.next_token, table.cluster_id) == (model.next_token, model.cluster_id)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("seed", range(40))
 def test_reads_agree_with_model(seed: int) -> None:
     rng = random.Random(seed)

@@ -16,8 +16,6 @@ from tests.ext.table.encoding import At, batch, decode
 from tests.ext.table.support_costs import fresh, ms_of
 from tests.ext.table.table_client import LIMIT, OK, TableClient, delete, ident, put
 
-pytestmark = pytest.mark.quick
-
 QUEUES = [b"-", b"a", b"a/", b"a/b", b"a/c", b"ab", b"b"]
 
 

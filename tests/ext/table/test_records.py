@@ -27,8 +27,6 @@ from tests.ext.table.table_client import (
     revoke,
 )
 
-pytestmark = pytest.mark.quick
-
 FENCED, VERSION_DIFFERS, FORGOTTEN = 9, 10, 11
 
 

@@ -29,8 +29,6 @@ from tests.ext.table.table_client import (
     session_renew,
 )
 
-pytestmark = pytest.mark.quick
-
 
 @pytest.mark.shows("I4")
 def test_revoked_lease_lasts_until_deadline_and_cannot_be_extended(client: TableClient) -> None:

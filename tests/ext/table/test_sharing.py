@@ -11,8 +11,6 @@ from tests.ext.table.encoding import batch
 from tests.ext.table.model import Model
 from tests.ext.table.table_client import EPOCH, TICK, acquire
 
-pytestmark = pytest.mark.quick
-
 
 @pytest.mark.parametrize("field", ["meta", "node", "lease_ms", "min_ms", "max_leaders"])
 def test_leases_that_differ_in_one_parameter_keep_their_own_values(field: str) -> None:

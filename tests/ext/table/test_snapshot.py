@@ -17,8 +17,6 @@ from tests.ext.table.model import Model
 from tests.ext.table.random_scripts import BatchGenerator, TableComparison, run_script
 from tests.ext.table.table_client import EPOCH, TICK, TableClient, acquire, extend, ident, release, revoke, session_open
 
-pytestmark = pytest.mark.quick
-
 
 def a_rich_state() -> list[Any]:
     """Return a state with sessions, a leader group, and revoked and released leases, in epoch 1 at time 1,000."""
@@ -285,7 +283,6 @@ def test_snapshot_exceeding_limits_is_rejected() -> None:
             small.restore(snapshot)
 
 
-@pytest.mark.full
 @pytest.mark.shows("I6")
 def test_restored_table_behaves_like_original() -> None:
     """This holds even though only the original has stale heap keys, expired sessions and a growing index."""

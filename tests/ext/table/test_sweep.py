@@ -10,8 +10,6 @@ from tenure.cluster._table import LeaseTable
 from tests.ext.table.random_scripts import Machine
 from tests.ext.table.table_client import EXPIRED, HELD, OK, VACATED, TableClient, acquire, extend, release
 
-pytestmark = pytest.mark.quick
-
 
 @pytest.mark.shows("I7")
 def test_sweep_order_is_deadline_then_token(client: TableClient) -> None:

@@ -127,4 +127,4 @@ class WireMachine(RuleBasedStateMachine):
 
 
 WireMachine.TestCase.settings = settings(max_examples=60, stateful_step_count=40)
-TestWire = pytest.mark.quick(WireMachine.TestCase)
+TestWire = WireMachine.TestCase

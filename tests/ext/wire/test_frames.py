@@ -25,8 +25,6 @@ from tenure.core.limits import (
 from tenure.core.values import Outcome
 from tests.ext.wire.frames import EPOCH, ID, Operation, acquire, cut, frame, payload, release, renew, request
 
-pytestmark = pytest.mark.quick
-
 
 def new_queue(queue_max: int = 1000) -> RequestQueue:
     queue = RequestQueue(1, 1000, 1 << 20, queue_max)

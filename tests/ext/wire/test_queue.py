@@ -11,8 +11,6 @@ from tenure.cluster._wire import Batch, RequestQueue
 from tests.ext.wire.frames import EPOCH, ID, acquire, payload, release, renew, request
 from tests.ext.wire.support import new_queue, reader_of
 
-pytestmark = pytest.mark.quick
-
 SLOW = msgpack.packb([2, ID, [b"a", b"b"]])
 
 

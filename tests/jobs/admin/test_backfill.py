@@ -19,8 +19,6 @@ from tests.jobs.support_jobs import Service, sweep_now
 from tests.jobs.support_schedules import Timeline, periodic, problem_ids
 from tests.support.losses import declare_restore
 
-pytestmark = pytest.mark.quick
-
 HOUR = 3600
 
 
@@ -62,6 +60,7 @@ def test_skipped_time_is_made_up_once_under_its_own_id(fake: FakeCoordinator, ki
     assert len(ran) == len(set(ran)) == 3 + HISTORY_LENGTH + 2
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(("catch_up", "ran"), [("latest", [1, 4, 2]), ("all", [1, 3, 2, 4])])
 def test_made_up_times_take_turns_with_due_ones(tenure_fake: FakeCoordinator, catch_up: str, ran: list[int]) -> None:
     times = Timeline(tenure_fake, HOUR)
@@ -163,6 +162,7 @@ def test_run_that_a_stale_worker_makes_up_again_is_discarded(fake: FakeCoordinat
     assert (ran.count(due), list(fake.jobs.runs("job"))) == (1, [])
 
 
+@pytest.mark.quick
 def test_job_is_retired_as_the_docs_describe(tenure_fake: FakeCoordinator) -> None:
     jobs, outage, bank = tenure_fake.jobs, [True], Service()
 

@@ -70,7 +70,6 @@ def test_outage_is_one_problem_with_a_count_and_ends_without_an_operator(tenure_
         assert (list(charged.values()), problem_ids(tenure_fake)) == ([1] * count, [])
 
 
-@pytest.mark.quick
 @pytest.mark.shows("L24")
 @pytest.mark.parametrize("excess", [0, 5])
 @pytest.mark.parametrize("event", ["waiting", "failed", "in_doubt", "on_error_failed"])

@@ -14,8 +14,6 @@ from tenure.jobs.storage import JobStorage
 from tenure.runtime.steps import without_loop
 from tenure.testing import FakeCoordinator
 
-pytestmark = pytest.mark.quick
-
 IDS = [str(number) for number in range(3 * CONSECUTIVE_OUTAGES_MAX)]
 
 

@@ -26,7 +26,7 @@ from tests.jobs.support_jobs import DAY, crash, kill, states, stepping
 from tests.jobs.support_schedules import KINDS, NEVER, PATIENCE_S, PERIOD, Timeline, periodic, problem_ids
 from tests.support import eventually
 
-pytestmark = [pytest.mark.quick, pytest.mark.shows("L19")]
+pytestmark = pytest.mark.shows("L19")
 
 LATE_S = 30
 """A short ``late_after``, because advancing the fake clock is slow while a schedule runs."""
@@ -76,6 +76,7 @@ def test_healthy_or_paused_job_has_no_problems(tenure_fake: FakeCoordinator, kin
             assert problem_ids(tenure_fake) == []
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("command", ["retry", "cancel"])
 def test_failed_run_is_a_problem_even_if_later_runs_succeed(tenure_fake: FakeCoordinator, command: str) -> None:
     bad = {"a", "b"}
@@ -99,6 +100,7 @@ def test_failed_run_is_a_problem_even_if_later_runs_succeed(tenure_fake: FakeCoo
         assert problem_ids(tenure_fake) == []
 
 
+@pytest.mark.quick
 def test_run_in_doubt_is_a_problem_until_it_is_resolved(tenure_fake: FakeCoordinator) -> None:
     with JobDriver(stepping(tenure_fake, str), Crash("after")) as driver:
         driver.run("a")
@@ -274,7 +276,6 @@ def test_schedule_whose_lease_is_held_elsewhere_is_a_problem(tenure_fake: FakeCo
         assert (times.ran[-1], problem_ids(tenure_fake)) == (5, [])
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("count", [1, 20])
 def test_hung_runs_are_reported_as_too_long(tenure_local: tenure.Coordinator, count: int) -> None:
     with hanging(tenure.job(tenure_local, "job", concurrency=count)) as (job, began):
@@ -332,7 +333,6 @@ def test_failed_schedule_reports_its_attempt(tenure_fake: FakeCoordinator, caplo
         assert driver.coordinator.jobs.run("report", id).attempts == 1
 
 
-@pytest.mark.full
 @pytest.mark.shows("L24")
 def test_first_failure_is_logged_as_an_error_and_an_outage_causes_no_flood(
     tenure_fake: FakeCoordinator, caplog: pytest.LogCaptureFixture

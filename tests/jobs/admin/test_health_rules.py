@@ -25,7 +25,7 @@ from tenure.jobs.model.records import (
     WorkerRecord,
 )
 
-pytestmark = [pytest.mark.quick, pytest.mark.shows("L19")]
+pytestmark = pytest.mark.shows("L19")
 
 NOW = 1_000_000.0
 OWNER = Owner("worker", 1)

@@ -35,7 +35,6 @@ def declined(run: Run, customer: int) -> None:
         raise NonRetryableError("the card was declined")
 
 
-@pytest.mark.quick
 def test_finished_run_shows_its_arguments_steps_results_and_attempts(fake: FakeCoordinator) -> None:
     @tenure.job(fake, "job", **QUICK)
     def job(run: Run, amount: Decimal, day: date) -> None:
@@ -55,7 +54,6 @@ def test_finished_run_shows_its_arguments_steps_results_and_attempts(fake: FakeC
     assert "Decimal" not in repr(run), "a logged state does not reveal the values"
 
 
-@pytest.mark.quick
 def test_raft_group_says_which_details_it_has_dropped(
     tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -89,7 +87,6 @@ def test_runs_are_found_by_prefix_and_state(coordinator: tenure.Coordinator) -> 
     assert ids(coordinator, None) == [*everything, "order-4"]
 
 
-@pytest.mark.quick
 def test_page_ends_after_a_bounded_scan(fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(search, "SCAN_MAX", 3)
     job = tenure.job(fake, "job")(print)
@@ -103,14 +100,12 @@ def test_page_ends_after_a_bounded_scan(fake: FakeCoordinator, monkeypatch: pyte
     assert [fake.jobs.find("job", prefix=text).complete for text in ("a", "a2")] == [False, True]
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("wrong", [{"limit": 0}, {"prefix": 17}, {"state": "lost"}, {"after": "kept/other/run/,1,x"}])
 def test_invalid_filter_is_refused(tenure_fake: FakeCoordinator, wrong: dict[str, Any]) -> None:
     with pytest.raises(tenure.UsageError, match=next(iter(wrong))):
         tenure_fake.jobs.find("job", **wrong)
 
 
-@pytest.mark.quick
 @pytest.mark.shows("L13")
 def test_open_runs_are_found_among_too_many_with_the_prefix(
     fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
@@ -137,7 +132,6 @@ def test_survey_lists_and_counts_more_runs_than_a_search_reads(tenure_local: ten
     assert ([run.id for run in first.page.runs + second.page.runs], second.page.next) == (wanted, None)
 
 
-@pytest.mark.quick
 @pytest.mark.shows("L13")
 @pytest.mark.parametrize(
     ("prefix", "other", "uncertain"),

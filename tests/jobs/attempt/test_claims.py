@@ -41,8 +41,6 @@ from tests.jobs.support_jobs import (
 )
 from tests.support import eventually
 
-pytestmark = pytest.mark.quick
-
 RUN = "job/run/job/a"
 
 
@@ -92,7 +90,6 @@ def test_frozen_worker_does_not_recreate_deleted_run(tenure_fake: FakeCoordinato
     assert stored_keys(tenure_fake, "job/run/") + open_keys(tenure_fake) == []
 
 
-@pytest.mark.full
 def test_frozen_worker_does_not_recreate_deleted_scheduled_run(
     tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -221,7 +218,6 @@ def test_claim_applied_after_lease_ended_is_taken_over(
     assert stored(tenure_fake).state == "done"
 
 
-@pytest.mark.full
 def test_clearing_an_earlier_claim_leaves_the_next_attempt_alone(
     tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -245,7 +241,6 @@ def test_clearing_an_earlier_claim_leaves_the_next_attempt_alone(
     assert (owners, stored(tenure_fake).state) == ([claims[0].owner], "done")
 
 
-@pytest.mark.full
 def test_run_is_not_taken_over_while_its_fencing_lease_is_held(
     tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:

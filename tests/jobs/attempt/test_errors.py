@@ -14,8 +14,6 @@ from tenure.jobs.storage import JobStorage
 from tenure.testing import FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import DAY, QUICK, crash, kill, stepping
 
-pytestmark = pytest.mark.quick
-
 
 def raising(error: Exception) -> Any:
     def do(*_: object) -> None:

@@ -40,9 +40,6 @@ from tests.jobs.support_jobs import (
 )
 from tests.jobs.support_schedules import advance_until
 
-pytestmark = pytest.mark.quick
-
-
 # Freezes.
 
 
@@ -71,7 +68,6 @@ def test_worker_frozen_past_repeat_after_reports_duplicate(tenure_fake: FakeCoor
     assert (charges.effects, listed.id, listed.step, [listed.key]) == ({"ada": 2}, "a", "charge", list(charges.by_key))
 
 
-@pytest.mark.quick
 def test_worker_that_loses_its_lease_before_the_call_reports_that_it_did_not_call(
     tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -158,7 +154,6 @@ def test_worker_frozen_past_key_ttl_reports_duplicate_if_call_was_repeated(
     assert charges.effects["ada"] == 1 + len(tenure_fake.jobs.duplicates()) == 1 + repeated
 
 
-@pytest.mark.full
 @pytest.mark.shows("K3")
 def test_worker_frozen_until_its_run_was_deleted_reports_duplicate(tenure_fake: FakeCoordinator) -> None:
     charges = Charges()
@@ -178,7 +173,6 @@ def test_worker_frozen_until_its_run_was_deleted_reports_duplicate(tenure_fake: 
     assert tenure_fake.jobs.duplicates() == []
 
 
-@pytest.mark.full
 def test_worker_that_loses_its_lease_during_a_call_with_a_lasting_key_reports_the_result(
     tenure_fake: FakeCoordinator,
 ) -> None:
@@ -399,7 +393,6 @@ def test_stale_resolution_does_not_resolve_later_call(coordinator: tenure.Coordi
         job.run("a")
 
 
-@pytest.mark.full
 def test_operator_can_neither_resolve_nor_retry_a_call_in_progress(
     tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -414,7 +407,6 @@ def test_operator_can_neither_resolve_nor_retry_a_call_in_progress(
     assert stepping(tenure_fake, charge).run("a").state == "done"
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     ("key_ttl", "answer", "refusal"),
     [
@@ -552,7 +544,6 @@ def test_id_is_forgotten_after_its_retention_unless_an_open_run_needs_it(tenure_
     assert left <= {"about", "history", "notify", "swept", "worker"}
 
 
-@pytest.mark.quick
 def test_retention_counts_from_the_end_of_a_run(tenure_fake: FakeCoordinator) -> None:
     job = tenure.job(tenure_fake, "job", retention=100)(lambda run: None)
     job.submit("a")
@@ -630,7 +621,6 @@ def test_mistake_in_the_function_fails_the_run_immediately(
     assert (state.state, error in str(state.error)) == ("failed", True)
 
 
-@pytest.mark.quick
 def test_function_cannot_swallow_the_end_of_an_attempt(tenure_local: tenure.Coordinator) -> None:
     receipts = Charges()
 

@@ -17,8 +17,6 @@ from tenure.testing import FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import DAY, QUICK, crash, frozen, kill, states, stored
 from tests.support import eventually
 
-pytestmark = pytest.mark.quick
-
 
 def is_rising(tokens: list[int]) -> bool:
     return tokens == sorted(set(tokens))

@@ -24,8 +24,6 @@ from tests.jobs.support_schedules import advance_until
 from tests.jobs.support_timeouts import TIMEOUT_S, Timeouts
 from tests.support import eventually
 
-pytestmark = pytest.mark.quick
-
 
 class Hang:
     """A call that hangs until the test releases it. ``time_out`` advances the fake clock past a 5-second timeout."""
@@ -66,6 +64,7 @@ def hang(monkeypatch: pytest.MonkeyPatch, timeouts: Timeouts) -> Iterator[Hang]:
     hanging.over.set()
 
 
+@pytest.mark.quick
 def test_timeout_fails_the_attempt_with_the_stack_and_a_late_result_resolves_the_doubt(
     tenure_fake: FakeCoordinator, hang: Hang
 ) -> None:
@@ -165,6 +164,7 @@ def test_hanging_run_leaves_two_threads_in_all_workers_and_does_not_stop_its_job
         eventually(lambda: not states(coordinator), 20)
 
 
+@pytest.mark.quick
 def test_timeout_cancels_a_task_and_its_step_is_repeated_with_the_same_key(
     tenure_local: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -296,6 +296,7 @@ def test_cancel_unblocks_hung_job_and_keeps_showing_the_call(
     eventually(lambda: coordinator.jobs.run("job", "a").doubt is None, 20)
 
 
+@pytest.mark.quick
 def test_cancel_cancels_a_task_that_hangs(tenure_local: tenure.Coordinator, hang: Hang) -> None:
     async def main() -> None:
         began = asyncio.Event()

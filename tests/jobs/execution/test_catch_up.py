@@ -14,8 +14,6 @@ from tests.jobs.support_jobs import DAY, Service
 from tests.jobs.support_schedules import KINDS, PATIENCE_S, PERIOD, Timeline, advance_until, periodic
 from tests.support import eventually
 
-pytestmark = pytest.mark.quick
-
 
 @KINDS
 @pytest.mark.parametrize(
@@ -98,7 +96,6 @@ def test_scheduled_runs_do_not_pile_up_while_resource_is_held(tenure_fake: FakeC
     assert (times.ran, times.skipped()) == ([5], [(1, 4, "missed")])
 
 
-@pytest.mark.full
 def test_long_backlog_runs_in_order_with_one_open_run_at_a_time(tenure_fake: FakeCoordinator) -> None:
     times, most_open = Timeline(tenure_fake), set[int]()
 
@@ -115,7 +112,6 @@ def test_long_backlog_runs_in_order_with_one_open_run_at_a_time(tenure_fake: Fak
     assert (times.ran, most_open) == (list(range(1, 41)), {1})
 
 
-@pytest.mark.full
 def test_only_the_newest_ranges_of_skipped_times_are_kept(tenure_fake: FakeCoordinator) -> None:
     times = Timeline(tenure_fake, every=10)
     with JobDriver(times.periodic()) as driver:

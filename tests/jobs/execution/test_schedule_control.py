@@ -21,9 +21,6 @@ from tests.jobs.support_jobs import Killed, before_write, kill
 from tests.jobs.support_schedules import FORMS, KINDS, NEVER, PATIENCE_S, PERIOD, Timeline, outcomes, periodic, serving
 from tests.support import eventually
 
-pytestmark = pytest.mark.quick
-
-
 # Pausing.
 
 
@@ -115,6 +112,7 @@ def test_requests_wait_for_a_worker_and_count_as_one(tenure_fake: FakeCoordinato
     assert ([due.tzinfo for due in ran], tenure_fake.jobs.state("job").requested) == ([timezone.utc], False)
 
 
+@pytest.mark.quick
 @KINDS
 def test_request_runs_during_a_pause_and_replaces_no_scheduled_time(tenure_fake: FakeCoordinator, kind: str) -> None:
     times = Timeline(tenure_fake)

@@ -38,8 +38,6 @@ from tests.jobs.support_schedules import (
 from tests.support import eventually
 from tests.support.losses import declare_restore
 
-pytestmark = pytest.mark.quick
-
 
 def fail_one_write(monkeypatch: pytest.MonkeyPatch, number: int, applied: bool, error: BaseException) -> list[str]:
     """Raise ``error`` before or after the write with index ``number``. The returned list receives that write's key."""
@@ -57,7 +55,6 @@ def fail_one_write(monkeypatch: pytest.MonkeyPatch, number: int, applied: bool, 
     return failed
 
 
-@pytest.mark.full
 @pytest.mark.shows("E6")
 @pytest.mark.parametrize("applied", [False, True], ids=["before", "after"])
 @pytest.mark.parametrize("fault", ["kill", "no answer"])
@@ -106,7 +103,6 @@ with tenure.connect(sys.argv[1]) as coordinator:
 """
 
 
-@pytest.mark.full
 def test_run_of_a_killed_process_is_unknown_until_another_worker_records_its_failure(tmp_path: Path) -> None:
     url, ran = f"sqlite:///{tmp_path}/leases.db", list[datetime]()
     with subprocess.Popen([sys.executable, "-c", KILLED_IN_ITS_RUN, url]) as victim:

@@ -13,7 +13,7 @@ from tenure.jobs.model import incidents
 from tenure.jobs.model.incidents import PERIODS_KEPT, Answer, Incidents, incidents_of
 from tenure.jobs.model.records import IncidentLog, LostPeriod, Origin, StoredRun
 
-pytestmark = [pytest.mark.quick, pytest.mark.shows("K13")]
+pytestmark = pytest.mark.shows("K13")
 
 # Writes since 100 may be lost, the event is at 200, the operator says 150, and does so at 300.
 LOSS = Loss(100.0, 200.0, 50)

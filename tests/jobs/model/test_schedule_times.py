@@ -15,8 +15,6 @@ from tenure.jobs.model.records import Control, LostPeriod, Pause, Skip
 from tenure.jobs.model.times import Cron, Every, Plan, moment, zone_of
 from tenure.runtime.errors import UsageError
 
-pytestmark = pytest.mark.quick
-
 HOUR_MS = 3_600_000
 # 2026-12-01 00:00 UTC.
 MIDNIGHT_MS = 1_796_083_200_000
@@ -165,7 +163,6 @@ GAPS = st.builds(
 )
 
 
-@pytest.mark.full
 @settings(max_examples=200)
 @given(PLANS, st.lists(GAPS, max_size=3), st.lists(st.tuples(SPANS, st.booleans()), min_size=1, max_size=6))
 def test_every_time_up_to_the_cursor_has_run_or_is_in_exactly_one_skipped_range(

@@ -12,8 +12,6 @@ from tenure.jobs.model import states
 from tenure.jobs.model.records import Execution, Intent, Origin, Owner, Resolution, State, Step, StoredRun, Work
 from tenure.jobs.model.states import Event, RetryPolicy, Transition
 
-pytestmark = pytest.mark.quick
-
 NOW = 1000.0
 RETRY = RetryPolicy(3, 10.0, 25.0)
 OWNER = Owner("worker", 7)
@@ -72,7 +70,6 @@ def after(run: StoredRun, event: Event) -> StoredRun:
 
 
 @pytest.mark.parametrize("event", get_args(Event))
-@pytest.mark.quick
 def test_event_in_every_state(event: Event) -> None:
     found = {}
     for state in get_args(State):

@@ -21,8 +21,6 @@ from tenure.jobs.submission import ARGUMENTS_MAX_BYTES
 from tenure.testing import FakeCoordinator
 from tests.jobs.support_jobs import DAY, QUICK, crash, kill
 
-pytestmark = pytest.mark.quick
-
 ADA, BOB = UUID(int=1), UUID(int=2)
 REPEATED_HOUR = datetime(2026, 10, 25, 2, 30, 0, 1, ZoneInfo("Europe/Berlin"), fold=1)
 VALUES = [
@@ -135,7 +133,6 @@ def test_operator_supplies_a_result_that_cannot_be_fetched_again(tenure_fake: Fa
     assert (shop.job.run("a").state, len(shop.keys), shop.receipts) == ("done", 1, ["charged ch_1"])
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("event", "calls", "duplicates"), [("key expired", 1, 0), ("lease lost", 1, 0), ("key expires during call", 2, 1)]
 )

@@ -24,8 +24,6 @@ from tests.jobs.support_jobs import (
 )
 from tests.support import eventually
 
-pytestmark = pytest.mark.quick
-
 RECORDS_MAX_BYTES = 64 << 20
 
 
@@ -98,7 +96,6 @@ def test_busy_worker_shrinks_runs_without_waiting_for_the_next_sweep(
 
 
 @pytest.mark.parametrize("filled", [FULL_THRESHOLD - 0.005, pytest.param(0.0, marks=pytest.mark.campaign)])
-@pytest.mark.full
 @pytest.mark.timeout(900)
 def test_submit_is_refused_while_open_runs_can_still_finish_and_be_cancelled(
     tenure_local: tenure.Coordinator, filled: float
@@ -158,7 +155,6 @@ class Outage:
 
 
 @pytest.mark.shows("L16")
-@pytest.mark.full
 @pytest.mark.usefixtures("tiny_group")
 def test_outage_takes_no_new_space_and_leaves_room_for_other_jobs(tenure_local: tenure.Coordinator) -> None:
     outage, numbers = Outage(), itertools.count()
@@ -179,7 +175,6 @@ def test_outage_takes_no_new_space_and_leaves_room_for_other_jobs(tenure_local: 
 
 
 @pytest.mark.shows("L16")
-@pytest.mark.full
 @pytest.mark.usefixtures("tiny_group")
 def test_step_results_of_failing_runs_do_not_use_up_the_space_that_they_need_to_finish(
     tenure_fake: FakeCoordinator,
@@ -208,7 +203,6 @@ async def make_due(coordinator: tenure.Coordinator, id: str) -> None:
     await JobStorage(coordinator).save(run)
 
 
-@pytest.mark.full
 @pytest.mark.shows("L16")
 @pytest.mark.usefixtures("tiny_group")
 def test_failing_schedule_leaves_room_for_other_jobs(tenure_fake: FakeCoordinator) -> None:
@@ -226,7 +220,6 @@ def test_failing_schedule_leaves_room_for_other_jobs(tenure_fake: FakeCoordinato
     assert outage.sent == [0]
 
 
-@pytest.mark.full
 @pytest.mark.shows("M21")
 @pytest.mark.usefixtures("tiny_group")
 def test_parent_whose_list_does_not_fit_at_once_finishes(

@@ -21,8 +21,6 @@ from tenure.runtime.steps import without_loop
 from tenure.testing import FakeCoordinator
 from tests.jobs.support_jobs import stored, sweep_now
 
-pytestmark = pytest.mark.quick
-
 
 def submit(fake: FakeCoordinator, name: str, count: int, **when: Any) -> None:
     tenure.job(fake, name)(print).submit_many([(f"{number:04}",) for number in range(count)], **when)

@@ -22,7 +22,8 @@ PATIENCE_S = 60.0
 
 
 def kinds(*names: str) -> pytest.MarkDecorator:
-    marked = [pytest.param(name, marks=[pytest.mark.quick] if name == "sqlite" else []) for name in names]
+    """The quick tier only runs a test with Python's own SQLite driver."""
+    marked = [pytest.param(name, marks=[] if name == "sqlite" else [pytest.mark.full]) for name in names]
     return pytest.mark.parametrize("kind", marked)
 
 

@@ -44,6 +44,7 @@ def run_once(job: Any, id: str = "a") -> Any:
 
 @every_kind
 @pytest.mark.shows("K29")
+@pytest.mark.quick
 def test_step_writes_once_wherever_its_worker_crashes(shop: Shop) -> None:
     places = []
     with tenure.local() as coordinator:

@@ -23,8 +23,6 @@ from tenure.runtime.steps import without_loop
 from tenure.testing import FakeCoordinator, JobDriver, eventually
 from tests.jobs.support_jobs import QUICK, crash, kill, open_keys
 
-pytestmark = pytest.mark.quick
-
 
 @pytest.fixture
 def no_polls(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -44,7 +42,6 @@ def test_due_retry_goes_before_runs_that_were_submitted_after_it(tenure_fake: Fa
     assert started == ["early", "retry", "late"]
 
 
-@pytest.mark.quick
 def test_worker_executes_as_many_runs_at_once_as_its_concurrency(tenure_local: tenure.Coordinator) -> None:
     running, counts = set[str](), list[int]()
 

@@ -11,8 +11,6 @@ from tenure.jobs import Run
 from tenure.testing import FakeCoordinator
 from tests.support import eventually
 
-pytestmark = pytest.mark.quick
-
 SHARED: dict[str, Any] = {"resources": ["rows"], "lease_time": 3600}
 
 

@@ -328,7 +328,6 @@ def test_worker_reclaims_own_claim_restored_by_lost_writes(monkeypatch: pytest.M
     assert called == ["a", "a"]
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(("records", "expected"), [("durable", 0), ("may_lose_writes", 1)])
 def test_reconnecting_worker_lists_running_runs_only_if_old_claims_can_return(
     monkeypatch: pytest.MonkeyPatch, records: Any, expected: int

@@ -9,7 +9,6 @@ from tests.simulation.runner import run_seeds
 from tests.support.seeds import seed_factor, seeds
 
 
-@pytest.mark.quick
 def test_same_seed_gives_same_months() -> None:
     first, second = (play("recipe-monthly-store", 0, days=60) for _ in range(2))
     assert first == second

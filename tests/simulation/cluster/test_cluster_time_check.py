@@ -7,8 +7,6 @@ import pytest
 from tests.simulation.cluster.cluster_time_check import ClusterTimeCheck, Stamp
 from tests.simulation.violation import Violation
 
-pytestmark = pytest.mark.quick
-
 
 class Timeline:
     """Feeds the check with batches from Raft leaders that have exact clocks. Times are in seconds."""

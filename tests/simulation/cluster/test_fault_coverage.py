@@ -4,12 +4,9 @@ from __future__ import annotations
 
 from collections import Counter
 
-import pytest
-
 from tests.simulation.cluster import fault_coverage
 
 
-@pytest.mark.quick
 def test_fault_counts_only_if_it_could_do_harm() -> None:
     everything = fault_coverage.not_covered(Counter())
     assert {"crash of a leader", "wall clock step", "pause during election", "member removed of a leader"} <= set(

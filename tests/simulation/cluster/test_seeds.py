@@ -23,8 +23,10 @@ _FINGERPRINTS = (
 )
 
 
-@pytest.mark.quick
-@pytest.mark.parametrize(("profile", "seed"), [("all", 0), ("all", 1), ("all", 2), ("electors", 0), ("deaths", 0)])
+@pytest.mark.parametrize(
+    ("profile", "seed"),
+    [pytest.param("all", 0, marks=pytest.mark.quick), ("all", 1), ("all", 2), ("electors", 0), ("deaths", 0)],
+)
 def test_fixed_seeds(profile: str, seed: int) -> None:
     assert run_seeds("cluster", profile, [seed])["granted"] > 0
 
@@ -68,7 +70,6 @@ def test_seed_is_deterministic_across_processes() -> None:
     assert other == one[::-1]
 
 
-@pytest.mark.quick
 def test_compiled_code_matches_python_code() -> None:
     for seed in range(20, 24):
         compiled = run(seed, 6.0)

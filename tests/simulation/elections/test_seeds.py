@@ -15,8 +15,9 @@ from tests.simulation.runner import run_seeds
 from tests.support.seeds import seed_factor, seeds
 
 
-@pytest.mark.quick
-@pytest.mark.parametrize(("kind", "is_blocking"), [("weighted", False), ("supervisor", True)])
+@pytest.mark.parametrize(
+    ("kind", "is_blocking"), [pytest.param("weighted", False, marks=pytest.mark.quick), ("supervisor", True)]
+)
 def test_same_seed_gives_same_calls(kind: str, is_blocking: bool) -> None:
     service = replace(healthy(kind, (1, 1)), timeout_s=5)
     script = in_form(with_outage(service, Condition.HANGS, 10), is_endless=True, is_blocking=is_blocking)

@@ -15,8 +15,6 @@ from tests.simulation.group.recovery import recover
 from tests.simulation.group.run import simulated
 from tests.simulation.group.world import World
 
-pytestmark = pytest.mark.quick
-
 
 def last_entry(machine: Machine) -> tuple[bytes, int, int]:
     assert machine.replica is not None

@@ -11,8 +11,9 @@ from tests.simulation.runner import run_seeds
 from tests.support.seeds import seed_factor, seeds
 
 
-@pytest.mark.quick
-@pytest.mark.parametrize("profile", ["forming", "faults", "platform", "recovery"])
+@pytest.mark.parametrize(
+    "profile", ["forming", "faults", pytest.param("platform", marks=pytest.mark.quick), "recovery"]
+)
 def test_fixed_seed(profile: str) -> None:
     assert run_seeds("group", profile, [0])["grants"] > 0
 

@@ -12,7 +12,7 @@ from tests.simulation.group.run import Sequence, play_sequence
     "sequence",
     [
         pytest.param(sequences.crash_then_close, marks=pytest.mark.shows("M1")),
-        pytest.param(sequences.scale_to_one_and_back, marks=[pytest.mark.shows("M2"), pytest.mark.quick]),
+        pytest.param(sequences.scale_to_one_and_back, marks=pytest.mark.shows("M2")),
         sequences.silent_failure_then_close,
         sequences.five_to_three_and_crash_at_once,
         sequences.newcomer_after_the_permission,

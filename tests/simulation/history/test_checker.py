@@ -12,8 +12,6 @@ from tests.simulation.history.calls import Malformed, read_calls
 from tests.simulation.history.checker import check
 from tests.simulation.history.recorder import Recorder
 
-pytestmark = pytest.mark.quick
-
 Scenario = Callable[["HistoryBuilder"], None]
 
 

@@ -9,8 +9,6 @@ import pytest
 from tests.simulation.history.checker import check
 from tests.simulation.history.recorder import Recorder
 
-pytestmark = pytest.mark.quick
-
 
 class HistoryBuilder(Recorder):
     """Builds a history by hand. Each event takes one second."""

@@ -7,8 +7,6 @@ import pytest
 from tests.simulation.history.checker import check
 from tests.simulation.history.recorder import Recorder
 
-pytestmark = pytest.mark.quick
-
 
 def history(token: int, *, restored: bool) -> list[dict[str, object]]:
     """Return a history in which a written record disappears and a lease is granted a second time with ``token``."""

@@ -10,9 +10,15 @@ from tests.simulation.runner import run_seeds
 from tests.support.seeds import seed_factor, seeds
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
-    "profile", ["store-store-crash", "store-lost-writes", "local-common", "local-no-workers", "transactions"]
+    "profile",
+    [
+        pytest.param("store-store-crash", marks=pytest.mark.quick),
+        "store-lost-writes",
+        "local-common",
+        "local-no-workers",
+        "transactions",
+    ],
 )
 def test_fixed_seeds(profile: str) -> None:
     assert run_seeds("jobs", profile, [0])["ended"] > 0

@@ -18,7 +18,6 @@ def test_mutant_is_detected(name: str) -> None:
     MUTANTS[name].detect()
 
 
-@pytest.mark.quick
 def test_docs_list_hazards_that_simulation_does_not_detect() -> None:
     rest = {hazard for hazard in HAZARDS if f"without {hazard}" not in MUTANTS}
     assert rest == {"reset_match_index", "one_change_at_a_time", "pre_vote", "check_quorum"}
@@ -26,7 +25,6 @@ def test_docs_list_hazards_that_simulation_does_not_detect() -> None:
     assert all(f"`{each}`" in documented for each in rest)
 
 
-@pytest.mark.quick
 def test_hazard_labels_match_tests_and_docs() -> None:
     code = "".join(read(path) for path in files("cluster/raft") if path.endswith(".py"))
     assert set(re.findall(r'# Safeguard "(\w+)"', code)) == set(HAZARDS)

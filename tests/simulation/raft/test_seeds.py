@@ -9,11 +9,9 @@ from tests.simulation.raft.world import Simulation
 from tests.simulation.runner import run_seeds
 from tests.support.seeds import seed_factor, seeds
 
-QUICK = ("base", "storm", "wipe", "slowdisk", "members", "pieces")
-
 
 @pytest.mark.parametrize(
-    "profile", [pytest.param(name, marks=[pytest.mark.quick] * (name in QUICK)) for name in PROFILES]
+    "profile", [pytest.param(name, marks=[pytest.mark.quick] * (name == "base")) for name in PROFILES]
 )
 @pytest.mark.shows("I9")
 def test_fixed_seeds(profile: str) -> None:

@@ -9,8 +9,9 @@ from tests.simulation.stores.run import PROFILES
 from tests.support.seeds import seed_factor, seeds
 
 
-@pytest.mark.quick
-@pytest.mark.parametrize("profile", PROFILES)
+@pytest.mark.parametrize(
+    "profile", [pytest.param(name, marks=[pytest.mark.quick] * (name == "lost-writes")) for name in PROFILES]
+)
 def test_fixed_seeds(profile: str) -> None:
     assert run_seeds("stores", profile, range(2))["grants"] > 6
 

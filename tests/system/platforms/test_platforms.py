@@ -37,13 +37,11 @@ def all_pass(logs: Path, *runs: str) -> None:
     assert [process.returncode for process in processes] == [0] * len(runs), f"the logs are in {logs}"
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(("calls", "pause"), [([], 10), ([0, 17, 18], 7), ([19, 11], 8), ([11, 30], 9)])
 def test_pause_includes_the_time_before_the_first_call_and_after_the_last(calls: list[float], pause: float) -> None:
     assert longest_pause(calls, 10, 20) == pause
 
 
-@pytest.mark.quick
 def test_thirty_operations_include_all_that_need_no_operator() -> None:
     assert set(draw(Random(1), list(OPERATIONS), 30)) == OPERATIONS.keys() - {"swap", "recover"}
 
