@@ -102,6 +102,18 @@ def test_there_are_no_import_cycles() -> None:
     assert import_circles(import_graph(files(*PRODUCT, suffixes=(".py", ".pyi")))) == []
 
 
+def test_no_module_imports_a_test_module() -> None:
+    """This reads the text, so that it also covers the programs that tests keep in strings."""
+    statement = re.compile(r"\b(?:from|import) (?:tests|bench)\b[\w., ]*(?:\([^)]*)?")
+    found = [
+        f"{name}: {text}"
+        for name in files("tests", "bench")
+        for text in statement.findall(read(name))
+        if re.search(r"\btest_", text)
+    ]
+    assert not found, "move the shared code to a support module"
+
+
 def test_only_the_state_machine_assigns_the_state_and_attempts_of_a_run() -> None:
     """This covers every module that can have a run's record, because it imports something from ``tenure.jobs``."""
 
