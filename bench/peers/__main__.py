@@ -118,7 +118,8 @@ def run_part(
     groups = [with_baseline(group) if baseline else group for group in part.groups]
     if quick:
         groups = [replace(group, seconds=QUICK_SECONDS) for group in groups]
-    systems = {**SYSTEMS, BASELINE: partial(tenure, durability="fsync", checkout=baseline)}
+    systems = dict(SYSTEMS)
+    systems[BASELINE] = partial(tenure, durability="fsync", checkout=baseline)
     needed = dict.fromkeys(server_of(system) for group in groups for system in group.systems)
     about, results, leaders = {"rounds": str(rounds), **surroundings(part.clients)}, Results(), {}
     with ExitStack() as stack:
