@@ -14,7 +14,7 @@ from tenure.stores.rules.grants import CONFIRM_S, Acquisition, Refusal
 from tenure.stores.rules.records import RecordWrite
 from tenure.stores.rules.requests import Rule, Together
 from tenure.stores.rules.sweep import IDLE_S, Sweep
-from tenure.stores.rules.waiters import TURN_S
+from tenure.stores.rules.waiters import TURN_S, WAITERS_MAX
 from tests.simulation.stores.processes import Process
 from tests.simulation.stores.world import World
 
@@ -157,6 +157,18 @@ def test_free_slot_is_reserved_for_the_first_waiter_until_it_leaves(world: World
     assert second.attempt(wait=True) == "granted"
     second.withdraw()
     assert Client(world, "newcomer").attempt() == "granted"
+
+
+@pytest.mark.parametrize(("ahead", "outcome"), [(WAITERS_MAX - 1, "queue"), (WAITERS_MAX, "granted")])
+def test_waiter_behind_a_full_queue_can_be_overtaken_but_is_served(world: World, ahead: int, outcome: str) -> None:
+    former, last, newcomer = holder(world), Client(world, "last"), Client(world, "newcomer")
+    others = [Client(world, str(number)) for number in range(ahead)]
+    assert {client.attempt(wait=True) for client in (*others, last)} == {"held"}
+    for client in (*others, former):
+        client.withdraw()
+    assert newcomer.attempt() == outcome
+    newcomer.withdraw()
+    assert last.attempt(wait=True) == "granted"
 
 
 def test_transaction_of_a_former_holder_blocks_only_its_slot_and_only_for_its_lease_time(world: World) -> None:
