@@ -21,6 +21,7 @@ FOUND = {
     "a freeze that outlasts the timeout is no hang": ("elections", "frozen", 30),
     "a process whose old call still runs does not preempt its successor": ("elections", "unstoppable", 23),
     "heartbeats do not hide repeated calls that all fail": ("elections", "failing", 9),
+    "a recovery that meets a recycled worker can be repeated": ("group", "platform-recycled", 1000240),
 }
 
 

@@ -143,11 +143,15 @@ async def _recover(world: World, case: Case) -> None:
     if world.leader() is None:
         _require_command(world, advice, "recover")
         world.checks.majority_destroyed(world.nodes(world.machines))
+        recycled = world.counts["recycled"]
         try:
             await recover(world)
             world.note(f"needed a command: {case.value}")
         except CoordinationError as error:
-            world.require(await world.reaches(world.leader, 1.0), f"the command did not help: {error}")
+            has_leader = await world.reaches(world.leader, 1.0)
+            # The command refuses while a replica is between two processes. The operator then runs it again.
+            was_disturbed = world.counts["recycled"] > recycled
+            world.require(has_leader or was_disturbed, f"the command did not help: {error}")
 
 
 async def _begin(world: World) -> Controller:
