@@ -7,7 +7,6 @@ NOT_RUN = {
         "python -m pip install ",
         "pip install '.[",
     ),
-    ".ci/run runs it outside the tests": ("python -m tenure demo",),
     "would run the tests inside a test": ("python -m pytest ", "python -m tests.simulation "),
 }
 BEGINNINGS = tuple(beginning for lines in NOT_RUN.values() for beginning in lines)

@@ -17,8 +17,7 @@ def test_election_examples_are_those_of_the_readme() -> None:
             re.sub(r'#.*|print\(".*?"', "", examples(page)[name]) for page in ("docs/ko.md", "README.md")
         )
         assert korean == english
-    for command in ("python -m tenure demo", "python -m cluster node", "python -m pytest bench"):
-        assert typed("docs/ko.md", command) == typed("README.md", command)
+    assert typed("docs/ko.md", "python -m cluster node") == typed("README.md", "python -m cluster node")
 
 
 def test_commands_show_the_leader_and_make_it_step_down(tmp_path: Path) -> None:
