@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 import socket
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -16,7 +13,7 @@ from tenure.cluster.protocol.codec import frame, pack, unpack
 from tenure.cluster.protocol.limits import FORMAT_LEVEL
 from tenure.testing import NodeGroup, NodeProcess
 from tests.support import eventually
-from tests.support.project_files import ROOT
+from tests.support.checkout import build_in_place, copy_checkout
 
 pytestmark = pytest.mark.shows("J3")
 
@@ -38,20 +35,14 @@ def test_older_protocol_is_refused_with_advice_on_both_sides(role: str, tmp_path
 
 def build_next_release(directory: Path) -> dict[str, str]:
     """Build this source with the next format level, and return the environment variables for running that build."""
-    for folder in ("cluster", "ext", "src"):
-        shutil.copytree(
-            ROOT / folder, directory / folder, symlinks=True, ignore=shutil.ignore_patterns("*.so", "__pycache__")
-        )
-    for file in ("setup.py", "pyproject.toml", "README.md", "LICENSE"):
-        shutil.copy(ROOT / file, directory)
+    copy_checkout(directory)
     limits = directory / "cluster/protocol/limits.py"
     limits.write_text(
         limits.read_text().replace(
             f"\nFORMAT_LEVEL: Final = {FORMAT_LEVEL}", f"\nFORMAT_LEVEL: Final = {FORMAT_LEVEL + 1}"
         )
     )
-    command = [sys.executable, "setup.py", "-q", "build_ext", "--inplace"]
-    subprocess.run(command, cwd=directory, env={**os.environ, "CFLAGS": "-O0"}, check=True)
+    build_in_place(directory, CFLAGS="-O0")
     return {"PYTHONPATH": str(directory / "src")}
 
 

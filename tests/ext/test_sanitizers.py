@@ -1,7 +1,4 @@
-"""Runs the tests that reach the compiled modules again, with AddressSanitizer and UndefinedBehaviorSanitizer.
-
-The modules are built in a copy of the checkout, so that other tests can run at the same time.
-"""
+"""Runs the tests that reach the compiled modules again, with AddressSanitizer and UndefinedBehaviorSanitizer."""
 
 from __future__ import annotations
 
@@ -13,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.project_files import ROOT
+from tests.ext.support import WITHOUT_TIMED_TESTS
+from tests.support.checkout import build_in_place, copy_checkout
 from tests.support.seeds import first_seed, seed_factor
 
 pytestmark = [
@@ -36,25 +34,9 @@ TESTS = (
     # These limit or measure the memory of a process, and AddressSanitizer needs much more.
     "--ignore=tests/ext/table/test_memory.py",
     "--ignore=tests/cluster/net/test_tls_memory.py",
-    # These compare times, which would mostly be those of AddressSanitizer's allocator.
-    "--ignore=tests/ext/table/test_costs.py",
-    "--deselect=tests/ext/table/test_freeze.py::test_freeze_time_is_independent_of_table_size",
-    "--deselect=tests/ext/table/test_queries.py::test_scan_is_not_slower_during_index_growth",
+    *WITHOUT_TIMED_TESTS,
 )
 COMPILED_PARSERS = ("frames", "table", "state", "peer", "journal")
-
-
-def copy_checkout(target: Path) -> None:
-    ignored = shutil.ignore_patterns("__pycache__", "*.so", "*.egg-info")
-    for name in ("bench", "cluster", "ext", "src", "tests"):
-        shutil.copytree(ROOT / name, target / name, symlinks=True, ignore=ignored)
-    for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE"):
-        shutil.copy(ROOT / name, target)
-
-
-def build(copy: Path) -> None:
-    command = [sys.executable, "setup.py", "--quiet", "build_ext", "--inplace"]
-    subprocess.run(command, cwd=copy, env={**os.environ, "CC": "gcc", "CFLAGS": FLAGS}, check=True)
 
 
 def run_sanitized(copy: Path, *arguments: str) -> None:
@@ -77,7 +59,7 @@ def run_sanitized(copy: Path, *arguments: str) -> None:
 @pytest.mark.timeout(7200 + 60 * seed_factor())
 def test_sanitizers_find_nothing_in_the_compiled_modules(tmp_path: Path) -> None:
     copy_checkout(tmp_path)
-    build(tmp_path)
+    build_in_place(tmp_path, CC="gcc", CFLAGS=FLAGS)
     run_sanitized(tmp_path, "-m", "pytest", "-p", "no:faulthandler", *TESTS)
     budget = (f"--seed={first_seed()}", f"--seconds={30 * seed_factor()}")
     run_sanitized(tmp_path, "-m", "tests.cluster.fuzz", *budget, *COMPILED_PARSERS)
