@@ -21,6 +21,7 @@ OTHER = "other"
 PATHS = {
     **{name: f"tests/simulation/{name}" for name in SIMULATIONS},
     "sanitizers": "tests/ext/test_sanitizers.py",
+    "arm": "tests/ext/test_arm.py",
     "platforms": "tests/system/platforms",
 }
 PARTS = (*PATHS, OTHER)
