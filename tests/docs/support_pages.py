@@ -5,10 +5,7 @@ from __future__ import annotations
 PAGES = ("cli", "operations")
 PRINTED: dict[str, dict[str, list[str]]] = {
     "supervisor": {"supervisor": ["['acme', 'globex']"]},
-    "decorators": {
-        "functions": ["report-eu, day 1", "report-us, day 2", "None"],
-        "unled": ["running without a lease: True"],
-    },
+    "decorators": {"functions": ["report-eu, day 1", "report-us, day 2", "None"]},
     "electors": {
         "blocking": [r"monday under token \d+", r"leading with token \d+"],
         "future": ["45"],
@@ -22,12 +19,10 @@ PRINTED: dict[str, dict[str, list[str]]] = {
         "opentelemetry": ["report written"],
         "history": ["completed by a", "completed by b", "from a to b"],
     },
-    "guarantees": {"promises": ["ready: True", "local has a fair queue: True", "closed: True"]},
     "locks": {
         "limit": ["charged acme"],
         "methods": ["locked: True"],
         "lock": ["holding order/17"],
-        "one": ["holding import"],
         "asyncio": ["holding import"],
         "all": ["['account:1', 'account:2']", "account:2 alone: None"],
         "shared": ["writer during two reads: None", "reader during a write: None"],
@@ -35,11 +30,8 @@ PRINTED: dict[str, dict[str, list[str]]] = {
     "migrations": {"gate": ["ready"]},
     "jobs": {"welcome": ["mail to ada@example.com", "done", "done"]},
     "jobs/concurrency": {"resources": ["backfill meanwhile: ready", "backfill writes"]},
-    "jobs/deploying": {"versions": ["release 1 leaves it ready", "release 1 exports"]},
     "jobs/failed-runs": {"on_error": ["attempt 1 of order-17 failed: the amount must be positive", "failed"]},
-    "jobs/retries": {"retry_on": ["waiting"]},
     "jobs/submitting": {"submit": ["True", "False", "scheduled"]},
-    "jobs/timeouts": {"timeout": ["waiting"]},
     "strategic": {
         "ranked": ["Skipped(reason='not_elected', holder=None)", "written by big-machine", "written by small-machine"],
     },

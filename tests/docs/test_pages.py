@@ -8,9 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.markdown import at_ports, examples
+from tests.docs.markdown import examples
 from tests.docs.support_pages import PRINTED
-from tests.support.nodes import free_ports
 
 
 @pytest.mark.parametrize("page", PRINTED)
@@ -25,7 +24,7 @@ def test_example_output(
     page: str, name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     program = tmp_path / f"example_{name}.py"
-    program.write_text(at_ports(examples(f"docs/{page}.md")[name], free_ports(4)))
+    program.write_text(examples(f"docs/{page}.md")[name])
     monkeypatch.chdir(tmp_path)
     runpy.run_path(str(program), run_name="__main__")
     lines = capsys.readouterr().out.splitlines()
