@@ -407,7 +407,7 @@ def test_node_and_sibling_raise_unavailable_without_a_majority(site: Site) -> No
 
 def test_address_or_directory_of_another_replica_is_rejected(site: Site) -> None:
     with site.joined():
-        with pytest.raises(tenure.UsageError, match="the port is in use"):
+        with pytest.raises(tenure.UsageError, match=r"the port is in use.*same directory"):
             tenure.join(site.listen, single=True, data_dir=str(site.directory / "other"))
         with pytest.raises(tenure.UsageError, match="in use by another node, with different settings: listen"):
             tenure.join("127.0.0.1:1", single=True, data_dir=str(site.data))

@@ -57,8 +57,8 @@ is then an election, which 'elections' lists, 'health' watches and 'step-down' h
 service manager start this command again whenever it exits.
 
 With --strategy, a free lease goes to the best process that is waiting for it, instead of the first.
-With --preempt-after, COMMAND is also stopped as if by SIGTERM when a better process has been waiting
-for that long. Use these with --wait.
+With --preempt-after, COMMAND is also stopped as if by SIGTERM when a better process has been
+waiting for that long. Use these with --wait.
 
 This command is provisional, so a minor release of tenure may change it.
 
