@@ -21,7 +21,7 @@ table "What embedding costs" in docs/performance.md.
 Use an idle Linux machine. Each round takes about a minute. Missing software is downloaded into build/peers: Flask,
 gunicorn and redis-py with pip, and redis-server with micromamba. pytest must already be installed.
 """
-LIBRARIES = ("flask", "gunicorn", "redis")
+LIBRARIES = ("flask", "gunicorn", "redis", "hiredis")
 SETUPS = {
     "none": "no coordination",
     "redis": "redis-py",
@@ -72,7 +72,7 @@ def table(results: Rounds) -> str:
 
 def run(rounds: int, rate: int, seconds: float) -> str:
     """Measure every setup in each round, starting with a different one each time. Return the section's text."""
-    about = {"rounds": str(rounds), **surroundings((*LIBRARIES, "hiredis"))}
+    about = {"rounds": str(rounds), **surroundings(LIBRARIES)}
     setups, results = list(SETUPS), Rounds()
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="tenure-embedding-")))

@@ -11,9 +11,9 @@ import asyncio
 import json
 import os
 import sys
-import threading
 import time
 from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
 from statistics import median
 from typing import Any
 
@@ -119,11 +119,9 @@ def in_threads(run: Callable[[int], int | None], callers: int, seconds: float) -
         while clock.running():
             clock.count(time.perf_counter(), run(caller))
 
-    threads = [threading.Thread(target=loop, args=(caller,)) for caller in range(callers)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
+    with ThreadPoolExecutor(callers) as pool:
+        # Reading the results raises the error of a lock that was not granted.
+        list(pool.map(loop, range(callers)))
     return clock.figures()
 
 
