@@ -54,7 +54,7 @@ CONTENDERS = {
 IN_README = {
     "tenure": ("**tenure**", "yes"),
     "pysyncobj-tuned": ("PySyncObj, tuned", "yes"),
-    "etcd": ("etcd, with etcd3gw", "yes"),
+    "etcd": ("etcd, over HTTP", "yes"),
     "redis": ("redis-py", "no"),
 }
 ROUND_TRIP_S = 0.001
@@ -85,8 +85,9 @@ def load(connections: int, in_flight: int, seconds: float) -> Group:
 
 
 ALONE = Group("One core", "table", (), tuple(TABLES))
+UNPIPELINED = load(256, 1, 1.0)
 # A heavier load runs for longer, because each request takes longer and the replies arrive in bursts.
-LOADS = (load(1, 1, 1.0), load(256, 1, 1.0), load(16, 64, 1.5), load(*PIPELINED, 3.0))
+LOADS = (load(1, 1, 1.0), UNPIPELINED, load(16, 64, 1.5), load(*PIPELINED, 3.0))
 ONE_THREAD = Group("1 thread", "users", ("threads", "1"), tuple(LOCKS))
 THREADS = Group("16 threads", "users", ("threads", "16"), tuple(LOCKS))
 KILL = Group("After `kill -9`", "waits", ("kill", str(KILLS)), WITH_WAITS, once=True)
@@ -248,9 +249,13 @@ def readme_throughput(page: str) -> str:
         return max(rates, key=lambda rate: int(rate.replace(",", "")), default="")
 
     alone = read_table(page, ALONE.title)
-    body = [[name, *(best(kind, name) for kind in alone)] for name in SERVERS.values()]
-    body += [[f"{name} alone", *(row[name] for row in alone.values())] for name in TABLES.values()]
-    return rows(["Peak, with many requests in flight", *alone], body)
+    separate = read_table(page, "Acquires/s")[UNPIPELINED.title]
+    body = [
+        [name, separate[name].partition("<br>")[0], *(best(kind, name) for kind in alone)] for name in SERVERS.values()
+    ]
+    body += [[f"{name} alone", "", *(row[name] for row in alone.values())] for name in TABLES.values()]
+    head = [f"Acquires/s, {UNPIPELINED.arguments[0]} clients", *(f"{kind}, pipelined" for kind in alone)]
+    return rows(["", *head], body)
 
 
 def readme_locks(page: str) -> str:

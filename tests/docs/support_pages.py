@@ -20,6 +20,7 @@ PRINTED: dict[str, dict[str, list[str]]] = {
         "history": ["completed by a", "completed by b", "from a to b"],
     },
     "locks": {
+        "one": ["holding import"],
         "limit": ["charged acme"],
         "methods": ["locked: True"],
         "lock": ["holding order/17"],
