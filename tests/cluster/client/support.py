@@ -148,6 +148,7 @@ async def held(world: World, name: str = "job", lease_time: float = 60.0, **more
 
 
 async def auto_extended(world: World, name: str, lease_time: float = 3.0, **more: object) -> AsyncLease:
+    # The options have different types, which one annotation cannot express.
     lease = await world.aio.acquire(name, lease_time=lease_time, auto_extend=True, **more)  # type: ignore[arg-type]
     assert lease is not None
     return lease

@@ -206,6 +206,7 @@ class Raw:
 
 
 async def opened(env: RealEnv, address: str, **more: object) -> tuple[Connection, list[bytes], list[str]]:
+    # The options have different types, which one annotation cannot express.
     connection, _ = await open_client(env, Address.parse(address), client(**more), [SECRET], TIMEOUT_S)  # type: ignore[arg-type]
     data: list[bytes] = []
     ends: list[str] = []

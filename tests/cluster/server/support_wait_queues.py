@@ -65,6 +65,7 @@ class Bench:
         self.env = VirtualEnv()
         self.host = Host(self.env)
         self.waited: set[bytes] = set()
+        # The stand-ins implement only what the queues use.
         self.queues = WaitQueues(self.env, self.host, self.waited)  # type: ignore[arg-type]
         self._ids = count(1)
 

@@ -111,6 +111,7 @@ def play(hours: int) -> None:
         ),
     ):
         world = World(random.Random(1), GroupSettings(), 2)
+        # This stand-in is not a subclass of the real observer.
         world.observer = NullObserver()  # type: ignore[assignment]
         try:
             world.loop.run_until_complete(_hours(world, hours))
