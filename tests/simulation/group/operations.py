@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Sequence
 from dataclasses import replace
 
-from tenure.cluster.group.policy import SETTLE_S
+from tenure.cluster.group.policy import PAUSE_MAX_S, SETTLE_S
 from tenure.cluster.raft.member_changes import CONNECT_S
 from tests.simulation.group.machine import Machine
 from tests.simulation.group.world import World
@@ -183,7 +183,15 @@ async def reboot(world: World) -> None:
     await world.form(spares=rng.choice([1, world.config.voters]))
     await world.sleep(0.0, SETTLE_S + 0.5)
     if rng.random() < 0.5:
-        await _close(world, world.machines, HANDOVER_S + 5.0, spread_s=0.5)
+        leader = world.leading_machine()
+        closing = world.spawn(_close(world, world.machines, HANDOVER_S + PAUSE_MAX_S, spread_s=0.5))
+        # Voters that outlast their leader can elect another. That one first waits, in case the old one is only paused.
+        await world.expect(
+            "all replicas stop, or a new leader waits for the stopped one",
+            lambda: closing.done() or (leader.replica is None and world.leader()),
+            HANDOVER_S + 5.0,
+        )
+        await closing
         world.require(len(history) == 1, "a vote was moved although all replicas were closing")
     for machine in world.machines:
         machine.crash(power=True)

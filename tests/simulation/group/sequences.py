@@ -361,6 +361,17 @@ async def permission_of_an_earlier_leader(world: World) -> None:
     await goes_on(world)
 
 
+async def followers_outlast_their_leader(world: World) -> None:
+    """All close, and the followers elect another leader while they work. They still stop before their timeout."""
+    await form(world)
+    leader = world.leading_machine()
+    closing = [world.spawn(_evict(world, each, work_s=2.3)) for each in world.machines if each is not leader]
+    await leader.close()
+    await world.expect("the followers elect a leader", world.leader, 2.0)
+    await asyncio.gather(*closing)
+    world.require(len(world.checks.history) == 1, "the members changed although all replicas were stopping")
+
+
 async def last_one_evicted(world: World) -> None:
     await form(world)
     await evict_together(world, world.machines[1:])

@@ -40,6 +40,7 @@ from tests.simulation.group.run import Sequence, play_sequence
         sequences.eviction_during_a_move,
         sequences.static_member_returns_after_all_its_peers_were_replaced,
         sequences.stop_all,
+        sequences.followers_outlast_their_leader,
         pytest.param(sequences.delete_all_with_a_slow_one, marks=pytest.mark.shows("M4")),
         sequences.last_one_evicted,
         pytest.param(sequences.eight_of_ten_are_listed, marks=pytest.mark.shows("M8")),
