@@ -42,12 +42,8 @@ def unpack(data: bytes) -> Any:
     # Validate first, because msgpack preallocates the declared length of every nested array, and some versions never
     # free that memory.
     check_value(data)
-    try:
-        # max_ext_len=0 rejects timestamps, which bypass the extension hook.
-        return msgpack.unpackb(data, raw=False, strict_map_key=True, max_ext_len=0, ext_hook=_refuse_extension)
-    except (TypeError, msgpack.UnpackException) as error:
-        # The pure Python version of msgpack raises other types for some malformed bytes.
-        raise ValueError(f"invalid msgpack data: {type(error).__name__}") from error
+    # max_ext_len=0 rejects timestamps, which bypass the extension hook.
+    return msgpack.unpackb(data, raw=False, strict_map_key=True, max_ext_len=0, ext_hook=_refuse_extension)
 
 
 def frame(payload: bytes) -> bytes:
