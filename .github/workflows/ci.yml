@@ -29,6 +29,8 @@ jobs:
         with:
           python-version: ${{ matrix.python }}
       - run: python -m pip install tox && tox -e py
+      # Signals, forks, threads and the compiled modules differ most between Python versions and systems.
+      - run: tox -e py --skip-pkg-install -- --tier full tests/core tests/runtime tests/electors tests/ext
 
   full:
     runs-on: ubuntu-24.04
