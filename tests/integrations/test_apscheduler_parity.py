@@ -159,6 +159,8 @@ class History:
         self.lock = threading.Lock()
         # The number of runs that have been submitted but have not finished.
         self.open = 0
+        # APScheduler reports submissions only at the end of a round, so ``open`` is wrong during one.
+        self.round = threading.Lock()
 
     def make(self, release: Release) -> Any:
         name = f"{self.kind}Scheduler"
@@ -166,6 +168,13 @@ class History:
             scheduler = getattr(import_module(f"apscheduler.schedulers.{self.kind.lower()}"), name)(timezone=ZONE)
         else:
             scheduler = getattr(integration, name)(timezone=ZONE, coordinator=self.coordinator)
+        process_jobs = scheduler._process_jobs
+
+        def locked_round() -> Any:
+            with self.round:
+                return process_jobs()
+
+        scheduler._process_jobs = locked_round
         scheduler.add_listener(self.note)
         release(scheduler, self.url)
         return scheduler
@@ -187,7 +196,8 @@ class History:
             return min([*times, until + timedelta(seconds=1)])
 
         def settled() -> bool:
-            return following() > datetime.now(timezone.utc) and not self.open and idle(scheduler)
+            with self.round:
+                return following() > datetime.now(timezone.utc) and not self.open
 
         while True:
             scheduler.wakeup()
@@ -214,10 +224,6 @@ class History:
                     )
                     self.seen.append(f"{number} {settings}")
         return sorted(self.seen)
-
-
-def idle(scheduler: Any) -> bool:
-    return not any(any(executor._instances.copy().values()) for executor in scheduler._executors.values())
 
 
 @pytest.fixture
