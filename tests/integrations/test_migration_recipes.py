@@ -39,7 +39,7 @@ ANNOUNCE = """
 import logging, os
 
 logging.basicConfig(level="INFO")
-leader(f"announce-{os.getpid()}")(lambda stop: print("work has started", flush=True))
+leader(f"announce-{os.getpid()}", pause=60)(lambda: print("work has started", flush=True))
 """
 DJANGO_FILES = {
     "manage.py": "from django.core.management import execute_from_command_line\nexecute_from_command_line()",
