@@ -60,8 +60,9 @@ def test_development_setup_runs_job_once_and_shows_it_in_dashboard(tmp_path: Pat
 
 def test_documented_unit_tests_pass_without_configuration(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("TENURE_CONNECT", raising=False)
-    # Starlette emits a warning about the dependencies of its own test client.
-    result = run_pytest(tmp_path, FILES, "-W", "ignore:::fastapi.testclient")
+    # Starlette emits a warning about the dependencies of its own test client. The last FastAPI for Python 3.10 imports
+    # a deprecated module of OpenTelemetry.
+    result = run_pytest(tmp_path, FILES, "-W", "ignore:::fastapi.testclient", "-W", "ignore:::fastapi.telemetry._api")
     assert "3 passed" in result.stdout, result.stdout + result.stderr
 
 
