@@ -12,7 +12,10 @@ from typing import Any
 
 import tenure
 from tenure.jobs import Run
+from tenure.jobs.model import states
 
+# A test interrupts one run four times. It must not be given up if its short lease also expires by accident.
+vars(states)["DEATHS_MAX"] = 100
 directory = Path(sys.argv[2])
 
 
