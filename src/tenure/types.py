@@ -1,4 +1,4 @@
-"""The types that coordinators return, for use in type annotations and ``match`` statements."""
+"""The types that coordinators and ``leader`` return, for use in type annotations and ``match`` statements."""
 
 from tenure._coordinator import AsyncCoordinator
 from tenure.core.api.lease import AsyncLease
@@ -22,9 +22,11 @@ from tenure.core.values import (
     Unknown,
     WatchGap,
 )
+from tenure.electors.leadership.leader import AsyncLeaderService, LeaderService
 
 __all__ = [
     "AsyncCoordinator",
+    "AsyncLeaderService",
     "AsyncLease",
     "AsyncLeaseSet",
     "AsyncRecordWatch",
@@ -34,6 +36,7 @@ __all__ = [
     "Extended",
     "LeaderGroupState",
     "LeaderInfo",
+    "LeaderService",
     "LeaderState",
     "LeaseEvent",
     "LeaseInfo",

@@ -27,7 +27,6 @@ import tenure
 from tenure.electors import FutureLeaderElector, ThreadLeaderElector
 from tenure.observe import ElectionListener, History, MemorySink
 from tenure.recipes import Limit, MigrationGate, Supervisor
-from tenure.runtime.steps import settled
 from tenure.testing import FakeCoordinator, eventually
 from tests.jobs.support_timeouts import TIMEOUT_S, Timeouts
 from tests.support.certificates import HOST, Authority
@@ -115,7 +114,7 @@ class Scene:
 
     async def serve_async(self, service: Any) -> None:
         before = self.created
-        await settled(service.start())
+        service.start()
         await asyncio.to_thread(eventually, lambda: self.created > before, PATIENCE_S)
         await service.close()
 

@@ -102,7 +102,7 @@ def test_daemon_with_its_own_loop_ends_its_tasks_before_the_successor_starts() -
     async def main() -> None:
         leaders = [printed(one), printed(two)]
         for each in leaders:
-            await each.start()
+            each.start()
         try:
             await asyncio.to_thread(step_down)
             assert events == ["began", "ended", "began"]

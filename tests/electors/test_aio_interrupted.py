@@ -166,7 +166,7 @@ def test_closed_coroutine_stops_latch_or_schedule_without_awaiting(latch: bool) 
         with tenure.local() as coordinator:
             if latch:
                 of: Any = tenure.aio.LeaderLatch(coordinator, "job")
-                await of.start()
+                of.start()
                 assert await of.wait(20)
             else:
                 of = tenure.scheduled(coordinator, "job", every=3600)(work)

@@ -76,7 +76,7 @@ def test_leader_function_that_keeps_raising_is_shown_as_failing(
 
     async def main() -> None:
         leader = tenure.aio.leader(coordinator, "poll")(work)
-        await leader.start()
+        leader.start()
         await asyncio.to_thread(eventually, lambda: failures() >= 3, 20.0)
         await leader.close()
 

@@ -32,7 +32,7 @@ class Service(Machines):
                 tenure.heartbeat()
                 await asyncio.sleep(3600 if hangs() else 5)
 
-        process.spawn(lead.start())
+        process.call_soon(lead.start)
         self.wait(1)
 
     def do(self, work: Any) -> None:

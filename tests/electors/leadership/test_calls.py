@@ -5,12 +5,15 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
+import math
+import sys
 from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
 
 import tenure
+from tenure.electors.leadership.calls import CallRules, Listens, stop_times
 from tenure.electors.reports.status import forget_election, request_step_down
 from tests.electors.leadership.support import NAME, ranked
 from tests.electors.leadership.support_simulated import Service
@@ -37,7 +40,7 @@ class Replica:
         self.runner: Any
         if tool == "leader":
             self.runner = tenure.aio.leader(coordinator, NAME, **options)(call)
-            self.process.spawn(self.runner.start())
+            self.process.call_soon(self.runner.start)
         else:
             self.runner = tenure.aio.Supervisor(coordinator, lambda: ["key"], call, name=NAME, **options)
             self.process.spawn(self.runner.run())
@@ -194,6 +197,98 @@ def test_closing_lets_a_repeated_call_finish_or_stops_it_at_a_heartbeat(
     assert handover_s <= second.times[0] - first.times[0] < handover_s + 2
     assert len(first.times) == 1
     assert "work_failed" not in caplog.text
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(
+    ("pause", "timeout", "listens", "is_closing", "began_at", "heartbeat_at", "raise_at", "cancel_at"),
+    [
+        # Endless calls.
+        (None, 60, Listens.TO_STOP_EVENT, False, 0, 99, math.inf, 100),
+        (None, None, Listens.NOT_AT_ALL, True, 0, 0, 100, 100),
+        (None, None, Listens.AT_HEARTBEATS, False, 0, 99, 100, 110),
+        (None, 60, Listens.AT_HEARTBEATS, True, 0, 99, 100, 110),
+        (None, 60, Listens.AT_HEARTBEATS, True, 0, 41, 100, 103),
+        # Repeated calls that are wanted elsewhere.
+        (1, None, Listens.NOT_AT_ALL, False, 96, 96, 106, 698),
+        (1, None, Listens.AT_HEARTBEATS, False, 0, 99, 100, 701),
+        (1, 60, Listens.AT_HEARTBEATS, False, 96, 99, 156, 161),
+        # Repeated calls at a shutdown.
+        (1, None, Listens.NOT_AT_ALL, True, 96, 96, 106, 110),
+        (1, None, Listens.AT_HEARTBEATS, True, 96, 105, 106, 115),
+        (1, 60, Listens.AT_HEARTBEATS, True, 96, 99, 106, 161),
+        (1, 5, Listens.AT_HEARTBEATS, True, 96, 99, 101, 106),
+    ],
+)
+def test_when_a_call_is_stopped_if_that_is_asked_at_100(
+    pause: int | None,
+    timeout: int | None,
+    listens: Listens,
+    is_closing: bool,
+    began_at: int,
+    heartbeat_at: int,
+    raise_at: float,
+    cancel_at: float,
+) -> None:
+    rules = CallRules(pause, timeout, late_after_s=600)
+    times = stop_times(
+        rules, listens, is_closing=is_closing, asked_at=100, began_at=began_at, heartbeat_at=heartbeat_at
+    )
+    assert times == (raise_at, cancel_at)
+
+
+@pytest.mark.shows("Q1", "Q2")
+@pytest.mark.parametrize(
+    ("batch_s", "timeout", "ended_by", "handover_s"),
+    [(7, 60, "NotLeaderError", 7), (50, 60, "CancelledError", 11), (7, None, "CancelledError", 1)],
+)
+def test_endless_coroutine_stops_at_its_next_heartbeat_or_is_cancelled(
+    service: Service, batch_s: int, timeout: int | None, ended_by: str, handover_s: int
+) -> None:
+    endings = []
+
+    async def work() -> None:
+        try:
+            while True:
+                await asyncio.sleep(batch_s)
+                tenure.heartbeat()
+        finally:
+            endings.append(type(sys.exc_info()[1]).__name__)
+
+    first = Replica(service, work, timeout=timeout)
+    second = Replica(service, consume)
+    first.close()
+    service.wait(15)
+    assert (endings, round(second.times[0] - first.times[0])) == ([ended_by], handover_s)
+
+
+@pytest.mark.shows("Q4")
+@BOTH_TOOLS
+@pytest.mark.parametrize("pause", [None, 1])
+def test_heartbeat_that_raises_for_a_handover_is_no_failure_however_it_is_wrapped(
+    service: Service, caplog: pytest.LogCaptureFixture, tool: str, pause: int | None
+) -> None:
+    async def work() -> None:
+        try:
+            await consume()
+        except tenure.NotLeaderError as error:
+            raise RuntimeError("unhandled errors in a TaskGroup") from error
+
+    replicas = [Replica(service, work, tool, pause=pause) for _ in range(5)]
+    for replica in replicas[:4]:
+        replica.close()
+        assert problems_during(service, 15) == {""}
+    assert replicas[-1].times
+    assert not caplog.text
+
+
+@pytest.mark.shows("Q8")
+@BOTH_TOOLS
+def test_hung_call_is_still_reported_while_its_process_tries_to_close(service: Service, tool: str) -> None:
+    replica = Replica(service, lambda: hang_for(200), tool, pause=1, late_after=20)
+    service.wait(30)
+    replica.close()
+    assert problems_during(service, 100) == {"hung"}
 
 
 @pytest.mark.parametrize(("reason", "call_s"), [("step-down", 100), ("closing", 28)])

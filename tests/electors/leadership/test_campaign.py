@@ -138,7 +138,7 @@ def test_preempted_async_work_is_cancelled_before_the_release(election: Election
         eventually(lambda: "start 1" in events, 30)
 
     async def main() -> None:
-        await work.start()
+        work.start()
         await asyncio.to_thread(preempt)
         await work.close()
 

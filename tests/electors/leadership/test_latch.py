@@ -108,7 +108,7 @@ def test_async_close_does_not_deadlock_with_callback_that_loops_while_leader() -
     async def main(coordinator: Any) -> None:
         nonlocal latch
         latch = AsyncLeaderLatch(coordinator, "job", on_elected=work)
-        await latch.start()
+        latch.start()
         assert await latch.wait(WITHIN_S)
         await asyncio.wait_for(latch.close(), WITHIN_S)
 
@@ -150,7 +150,7 @@ def test_async_callback_can_close_its_latch(which: str, by: str) -> None:
 
         callback: dict[str, Any] = {which: close}
         latch = AsyncLeaderLatch(coordinator, "job", **callback)
-        await latch.start()
+        latch.start()
         if which == "on_lost":
             assert await latch.wait(WITHIN_S)
             await latch.close()
@@ -174,7 +174,7 @@ def test_eager_callback_can_close_its_latch() -> None:
             over.set()
 
         latch = AsyncLeaderLatch(coordinator, "job", on_elected=close)
-        await latch.start()
+        latch.start()
         await asyncio.wait_for(over.wait(), WITHIN_S)
         await latch.close()
 
@@ -206,7 +206,7 @@ def test_latch_releases_lease_when_event_loop_exits() -> None:
 
     async def main(coordinator: Any) -> None:
         latch = AsyncLeaderLatch(coordinator, "job", on_lost=lambda lease: events.append("lost"))
-        await latch.start()
+        latch.start()
         assert await latch.wait(WITHIN_S)
 
     with tenure.local() as coordinator:
@@ -224,7 +224,7 @@ def test_latch_releases_lease_after_an_internal_error(
 
     async def main() -> None:
         latch = AsyncLeaderLatch(tenure_fake, "job")
-        await latch.start()
+        latch.start()
         assert await latch.wait(WITHIN_S)
         await latch.close()
 
@@ -237,7 +237,7 @@ def test_latch_releases_lease_after_an_internal_error(
 def test_waiting_latch_leaves_queue_when_event_loop_exits() -> None:
     async def main(coordinator: Any) -> None:
         latch = AsyncLeaderLatch(coordinator, "job")
-        await latch.start()
+        latch.start()
         await asyncio.to_thread(eventually, lambda: coordinator.state("job").waiters == 1, WITHIN_S)
 
     with tenure.local() as coordinator, tenure.LeaderElector(coordinator).leading("job") as lease:

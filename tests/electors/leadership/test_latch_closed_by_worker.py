@@ -34,7 +34,7 @@ def test_on_lost_can_await_task_that_closes_latch() -> None:
         latch = AsyncLeaderLatch(
             coordinator, "job", on_elected=lambda _: working.append(asyncio.create_task(work())), on_lost=lost
         )
-        await latch.start()
+        latch.start()
         assert await latch.wait(WITHIN_S)
         await asyncio.to_thread(eventually, lambda: working, WITHIN_S)
         elected.set()

@@ -27,7 +27,7 @@ def test_async_work_is_cancelled_on_loss_and_restarted(tenure_fake: FakeCoordina
                 await asyncio.Event().wait()
             restarted.set()
 
-        await work.start()
+        work.start()
         await asyncio.wait_for(restarted.wait(), 30)
         await work.close()
 

@@ -147,7 +147,7 @@ def test_a_thousand_latches_are_one_record_one_watcher_and_a_few_listings(fleet:
         process = fleet.process("web")
         latches = [tenure.aio.LeaderLatch(process, os.urandom(16).hex()) for _ in range(1000)]
         for latch in latches:
-            await latch.start()
+            latch.start()
         for latch in latches:
             await latch.wait()
         fleet.advance(5)

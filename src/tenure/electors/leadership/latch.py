@@ -32,7 +32,6 @@ class _Latch(ElectorBase, ServiceOwner[Leadership], Generic[L]):
     """What both latches share. ``L`` is the kind of lease that the callbacks receive."""
 
     _noun = "latch"
-    _is_entered = False
 
     def __init__(
         self,
@@ -101,7 +100,7 @@ class _Latch(ElectorBase, ServiceOwner[Leadership], Generic[L]):
     def _lease(self) -> AsyncLease | None:
         return None if self._service is None else self._service.lease
 
-    def _leadership(self) -> Leadership:
+    def _create(self) -> Leadership:
         return Leadership(self._aio, self._full_name(self._name), self._role)
 
 
@@ -152,16 +151,6 @@ class LeaderLatch(_Latch[Lease], BlockingState, BlockingService[Leadership]):
             )
         return lambda lease: on_thread(partial(callback, lease._for_threads()), lease)
 
-    def start(self) -> None:
-        """Start competing in the background, and return immediately. A ``with`` block has already done that.
-
-        Raises:
-            UsageError: the node id is invalid, or the latch has already been started or closed.
-            Exception: any exception from your ``node_id`` function. You can call ``start`` again afterwards.
-        """
-        if not self._is_entered or self.closed:
-            self._start(self._leadership())
-
     @property
     def lease(self) -> Lease | None:
         """The current lease, or None if the latch is not the leader or is stepping down or being closed."""
@@ -183,15 +172,6 @@ class LeaderLatch(_Latch[Lease], BlockingState, BlockingService[Leadership]):
             raise UsageError("this latch was not started", "call start() first")
         return self._wait(self._service.wait(timeout))
 
-    def __enter__(self) -> LeaderLatch:
-        if not self.started:
-            self.start()
-        self._is_entered = True
-        return self
-
-    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        self.close()
-
 
 class AsyncLeaderLatch(_Latch[AsyncLease], AsyncState, AsyncService[Leadership]):
     """Holds leadership for as long as possible, and competes for it again after losing it.
@@ -208,11 +188,6 @@ class AsyncLeaderLatch(_Latch[AsyncLease], AsyncState, AsyncService[Leadership])
     True
     """
 
-    async def start(self) -> None:
-        """Start competing in a background task. Raises the same errors as ``LeaderLatch.start``."""
-        if not self._is_entered or self.closed:
-            self._own(self._leadership()).start()
-
     @property
     def lease(self) -> AsyncLease | None:
         """The current lease, or None if the latch is not the leader or is stepping down or being closed."""
@@ -221,19 +196,10 @@ class AsyncLeaderLatch(_Latch[AsyncLease], AsyncState, AsyncService[Leadership])
     async def wait(self, timeout: arguments.Seconds | None = None) -> bool:
         """Wait until the latch is the leader. See ``LeaderLatch.wait``."""
         if not self.started and not self.closed:
-            raise UsageError("this latch was not started", "await start() first")
+            raise UsageError("this latch was not started", "call start() first")
         return self._service is not None and await self._service.wait(timeout)
 
     async def ended(self) -> None:
         """Wait until the latch has stopped competing for leadership."""
         if self._service is not None:
             await self._service.ended()
-
-    async def __aenter__(self) -> AsyncLeaderLatch:
-        if not self.started:
-            await self.start()
-        self._is_entered = True
-        return self
-
-    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        await self._exit(error)

@@ -23,6 +23,7 @@ from tenure.runtime.thread_pool import ThreadPool, run_in_pool
 
 T = TypeVar("T")
 S = TypeVar("S", bound="ServiceTask")
+Owner = TypeVar("Owner", bound="ServiceOwner[Any]")
 
 # The services that are waiting for the current code, which therefore must not wait for them.
 _callers: Final[contextvars.ContextVar[tuple[ServiceTask, ...]]] = contextvars.ContextVar("tenure_services", default=())
@@ -85,12 +86,41 @@ class ServiceTask(ABC):
             await self.close()
 
 
-class ServiceOwner(Generic[S]):
-    """A public object that starts at most one ``ServiceTask``. Error messages call it ``_noun``."""
+class ServiceOwner(ABC, Generic[S]):
+    """A leader, latch or supervisor, which starts at most one ``ServiceTask``. Error messages call it ``_noun``."""
 
     _noun: str
     _service: S | None = None
     _closed = False
+    _is_entered = False
+
+    @abstractmethod
+    def _create(self) -> S:
+        """Return a new service that has not been started."""
+
+    @abstractmethod
+    def _launch(self, service: S) -> None:
+        """Keep the service, and start it on its event loop."""
+
+    def start(self) -> None:
+        """Start in the background, and return immediately. Inside its own ``with`` block, this does nothing.
+
+        The asyncio forms start a task on the running event loop, and this method is not awaited.
+
+        Raises:
+            UsageError: it has already been started or closed, or an asyncio form has no running event loop.
+            Exception: any exception from a latch's ``node_id`` function. You can call ``start`` again afterwards.
+        """
+        if not self._is_entered or self.closed:
+            service = self._create()
+            self._check_new()
+            self._launch(service)
+
+    def _enter(self: Owner) -> Owner:
+        if not self.started or self.closed:
+            self.start()
+        self._is_entered = True
+        return self
 
     @property
     def started(self) -> bool:
@@ -106,14 +136,18 @@ class ServiceOwner(Generic[S]):
         if self.started or self.closed:
             raise UsageError(f"this {self._noun} has already been started or closed", f"create a new {self._noun}")
 
-    def _own(self, service: S) -> S:
-        self._check_new()
-        self._service = service
-        return service
-
 
 class AsyncService(ServiceOwner[S]):
     """Runs its service on the application's event loop."""
+
+    def _launch(self, service: S) -> None:
+        try:
+            asyncio.get_running_loop()
+        except RuntimeError:
+            hint = "call start() from a coroutine, or use the blocking form instead of tenure.aio"
+            raise UsageError(f"this {self._noun} needs a running event loop", hint) from None
+        self._service = service
+        service.start()
 
     async def close(self) -> None:
         """Stop the work, and release its leases once it has finished. Closing twice is harmless.
@@ -133,7 +167,10 @@ class AsyncService(ServiceOwner[S]):
         if self._service is not None:
             await self._service.close()
 
-    async def _exit(self, error: BaseException | None) -> None:
+    async def __aenter__(self: Owner) -> Owner:
+        return self._enter()
+
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if isinstance(error, GeneratorExit):
             # A coroutine that is being closed must not await.
             self._begin_closing()
@@ -146,7 +183,7 @@ class BlockingService(ServiceOwner[S]):
 
     _started_in: object = None
 
-    def _start(self, service: S) -> None:
+    def _launch(self, service: S) -> None:
         async def start() -> None:
             # Another thread may have called ``close`` before there was a service to stop.
             if self._closed:
@@ -156,7 +193,7 @@ class BlockingService(ServiceOwner[S]):
             background().closers[service] = service.close
             service.task.add_done_callback(lambda _: background().closers.pop(service))
 
-        self._own(service)
+        self._service = service
         try:
             self._started_in = this_process()
             background().wait(start())
@@ -181,6 +218,12 @@ class BlockingService(ServiceOwner[S]):
             background().call(service.stop)
             if wait and not service.runs_caller() and not on_io_thread():
                 background().wait(service.ended())
+
+    def __enter__(self: Owner) -> Owner:
+        return self._enter()
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        self.close()
 
     def _begin_closing(self) -> None:
         self.close(wait=False)

@@ -1,0 +1,80 @@
+"""Leaders, latches, supervisors and jobs start and stop alike."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+import tenure
+from tenure.types import AsyncLeaderService, LeaderService
+from tests.support import eventually
+
+pytestmark = [pytest.mark.quick, pytest.mark.shows("Q11")]
+
+TOOLS = pytest.mark.parametrize("tool", ["leader", "latch", "supervisor", "job"])
+STARTS = pytest.mark.parametrize("start", ["before", "inside", "never"])
+
+
+def create(module: Any, coordinator: tenure.Coordinator, tool: str, work: Any) -> Any:
+    if tool == "leader":
+        leader = module.leader(coordinator, "work", pause=60)(work)
+        assert type(leader) is (LeaderService if module is tenure else AsyncLeaderService)
+        return leader
+    if tool == "latch":
+        return module.LeaderLatch(coordinator, "work", on_elected=work)
+    if tool == "supervisor":
+        return module.Supervisor(coordinator, lambda: ["key"], work, name="work", pause=60)
+    tenure.job(coordinator, "work")(lambda run: None).submit("first")
+    return module.job(coordinator, "work")(work)
+
+
+@TOOLS
+@STARTS
+def test_with_runs_the_work_and_closes(tenure_local: tenure.Coordinator, tool: str, start: str) -> None:
+    calls: list[object] = []
+    service = create(tenure, tenure_local, tool, lambda argument=None: calls.append(None))
+    if start == "before":
+        service.start()
+        with pytest.raises(tenure.UsageError, match="already been started"):
+            service.start()
+    with service as entered:
+        if start == "inside":
+            service.start()
+        eventually(lambda: calls)
+    assert (entered, service.closed, len(calls)) == (service, True, 1)
+    with pytest.raises(tenure.UsageError, match="already been started or closed"), service:
+        pass
+
+
+@TOOLS
+@STARTS
+def test_async_with_runs_the_work_and_closes(tenure_local: tenure.Coordinator, tool: str, start: str) -> None:
+    async def main() -> None:
+        called = asyncio.Event()
+
+        async def work(argument: object = None) -> None:
+            called.set()
+
+        service = create(tenure.aio, tenure_local, tool, work)
+        if start == "before":
+            assert service.start() is None
+            await asyncio.wait_for(called.wait(), 60)
+        async with service as entered:
+            if start == "inside":
+                service.start()
+            await asyncio.wait_for(called.wait(), 60)
+        assert (entered, service.closed) == (service, True)
+
+    asyncio.run(main())
+
+
+def test_asyncio_leader_that_is_started_without_an_event_loop_says_so(tenure_local: tenure.Coordinator) -> None:
+    @tenure.aio.leader(tenure_local, "work", pause=60)
+    async def leader() -> None:
+        pass
+
+    with pytest.raises(tenure.UsageError, match="needs a running event loop"):
+        leader.start()
+    assert not leader.started
