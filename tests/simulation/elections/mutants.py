@@ -68,7 +68,7 @@ def _ignores_heartbeats(check: Any) -> Any:
     return lambda call, now, **options: check(call, now, expects_heartbeats=False)
 
 
-_CANCELS_AT_ONCE = patched(WatchedCall, "let_finish", lambda call, cancel, **options: cancel())
+_CANCELS_AT_ONCE = patched(WatchedCall, "ask_to_stop", lambda call, cancel, **options: cancel())
 
 MUTANTS = {
     "the workers of a failing replica pass the lease around": _mutant(

@@ -8,14 +8,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import enum
 import math
 import threading
 import weakref
 from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
+from functools import partial
 from types import FrameType
-from typing import Final
+from typing import Final, NamedTuple
 
 from tenure.core import arguments
 from tenure.core.api.lease import AsyncLease
@@ -28,7 +30,7 @@ from tenure.runtime.stacks import stack_of_task, stack_of_thread
 LATE_AFTER_S: Final = 600.0
 # How often the watchdog applies the limits.
 CHECK_EVERY_S: Final = 1.0
-# How long a call gets to return, or to send a heartbeat, at a planned handover. See ``WatchedCall.let_finish``.
+# How long a call gets to return, or to send a heartbeat, at a planned handover. See ``stop_times``.
 STOP_AFTER_S: Final = 10.0
 
 
@@ -57,6 +59,60 @@ class CallRules:
         return self.timeout_s is not None and silent_s > self.timeout_s
 
 
+class Listens(enum.Enum):
+    """How a call can learn that it has to stop, apart from being cancelled."""
+
+    NOT_AT_ALL = enum.auto()
+    AT_HEARTBEATS = enum.auto()
+    TO_STOP_EVENT = enum.auto()
+
+
+class StopTimes(NamedTuple):
+    """From when a call's heartbeats raise, and when it is cancelled or its ``stop`` is set."""
+
+    raise_at: float
+    cancel_at: float
+
+
+def stop_times(
+    rules: CallRules, listens: Listens, *, is_closing: bool, asked_at: float, began_at: float, heartbeat_at: float
+) -> StopTimes:
+    """Return when a call is stopped for a planned handover.
+
+    A cancellation is the last resort. It leaves a thread of ``asyncio.to_thread`` running beside the successor, and
+    before Python 3.12, ``asyncio.wait_for`` can swallow it.
+
+    Args:
+        is_closing: the work is ending in this process, as at a shutdown, and is not merely wanted elsewhere.
+        heartbeat_at: the time of the latest heartbeat, or ``began_at``.
+    """
+    # The watchdog comes first, so that a hang counts as one.
+    hung_at = heartbeat_at + (rules.timeout_s or rules.late_after_s) + 2 * CHECK_EVERY_S
+    silent_at = max(asked_at, heartbeat_at) + STOP_AFTER_S
+    if rules.is_endless:
+        if listens is Listens.TO_STOP_EVENT:
+            return StopTimes(math.inf, asked_at)
+        if listens is Listens.NOT_AT_ALL:
+            return StopTimes(asked_at, asked_at)
+        return StopTimes(asked_at, min(silent_at, hung_at))
+    allowed_s = rules.timeout_s or STOP_AFTER_S
+    if is_closing:
+        allowed_s = min(allowed_s, STOP_AFTER_S)
+    raise_at = max(asked_at, began_at + allowed_s)
+    if is_closing and rules.timeout_s is None:
+        return StopTimes(raise_at, min(silent_at, hung_at))
+    return StopTimes(raise_at, hung_at)
+
+
+class Stopping(enum.Enum):
+    """How far a planned handover has got with a call."""
+
+    NOT_YET = enum.auto()
+    AT_NEXT_HEARTBEAT = enum.auto()
+    # A heartbeat has raised. The call may wrap that error in another, or swallow it.
+    STOPPED = enum.auto()
+
+
 class WatchedCall:
     """One call of the user's function, which the current task awaits. It implements ``context.LockObserver``.
 
@@ -68,7 +124,6 @@ class WatchedCall:
         thread: the identifier of the thread that runs a blocking function, or None.
         timed_out: whether the watchdog has ended the lease.
         hung_s: while the call is being reported, the limit that it has exceeded, and otherwise 0.
-        must_stop: whether its next heartbeat raises, so that the lease can be handed over.
         unwanted_at: from when it should no longer be running, because its term is over.
         returned_at: when the function returned or raised, or None while it runs.
         slots: the leases of the ``Limit`` objects that it has entered.
@@ -89,7 +144,8 @@ class WatchedCall:
         self.thread: int | None = None
         self.timed_out = False
         self.hung_s = 0.0
-        self.must_stop = False
+        self.listens = Listens.NOT_AT_ALL if rules.timeout_s is None else Listens.AT_HEARTBEATS
+        self.stopping = Stopping.NOT_YET
         self.unwanted_at = math.inf
         self.returned_at: float | None = None
         self.slots: list[context.AnyLease] = []
@@ -110,11 +166,14 @@ class WatchedCall:
     # Progress and success.
 
     def heartbeat(self) -> None:
-        if self.must_stop:
+        if self.stopping is not Stopping.NOT_YET:
+            self.stopping = Stopping.STOPPED
             raise NotLeaderError(f"the lease {self.lease.name!r} is being handed over", "let this error end the call")
         self.heartbeat_at = self._clock()
         self._first_heartbeat_at = min(self._first_heartbeat_at, self.heartbeat_at)
         self._is_judged = True
+        if self.listens is Listens.NOT_AT_ALL:
+            self.listens = Listens.AT_HEARTBEATS
 
     def show_life(self, for_s: float = 0.0) -> None:
         """Note a sign of life that is valid for ``for_s``. Unlike a heartbeat, it does not put off the timeout."""
@@ -181,7 +240,7 @@ class WatchedCall:
         self.timed_out = True
 
     def note_preemption(self) -> None:
-        """A cancellation may end the hang, but is no sign that the next call would do better."""
+        """Count a call that hangs now as given up, although the preemption's cancellation may end the hang."""
         self._was_preempted = self.hung_s > 0
 
     def error(self) -> TimeoutError:
@@ -208,33 +267,34 @@ class WatchedCall:
         """Note that the call is to stop, so that the watchdog reports it if it does not. Thread-safe."""
         self.unwanted_at = min(self.unwanted_at, self._clock() + in_s)
 
-    def let_finish(self, cancel: Callable[[], object], *, is_closing: bool) -> None:
-        """End the call for a planned handover. A repeated one gets time to return, and then its next heartbeat raises.
+    def ask_to_stop(self, cancel: Callable[[], object], *, is_closing: bool) -> None:
+        """Stop the call for a planned handover, as ``stop_times`` says."""
+        now = self._clock()
+        times = partial(
+            stop_times, self.rules, self.listens, is_closing=is_closing, asked_at=now, began_at=self.began_at
+        )
+        raise_at, cancel_at = times(heartbeat_at=self.heartbeat_at)
 
-        A cancelled coroutine may leave a thread running beside the successor. So a repeated call that sends no
-        heartbeat is only cancelled when it hangs, or when its service is closing and it has no timeout.
-        """
-        rules = self.rules
-        allowed_s = 0.0 if rules.is_endless else rules.timeout_s or STOP_AFTER_S
-        if is_closing:
-            allowed_s = min(allowed_s, STOP_AFTER_S)
-        left_s = max(0.0, self.began_at + allowed_s - self._clock())
-        cancel_at = math.inf
-        if rules.is_endless or (is_closing and rules.timeout_s is None):
-            cancel_at = self._clock() + STOP_AFTER_S
-        if rules.is_endless or is_closing:
-            self.expect_end(left_s)
+        def stop_at_heartbeat() -> None:
+            if self.stopping is Stopping.NOT_YET:
+                self.stopping = Stopping.AT_NEXT_HEARTBEAT
+            # Heartbeats since the request have put the cancellation off.
+            self._stop_in(times(heartbeat_at=self.heartbeat_at).cancel_at - self._clock(), cancel)
+
+        if self.rules.is_endless or is_closing:
+            self.expect_end(raise_at - now)
+        if raise_at < math.inf:
+            self._stop_in(raise_at - now, stop_at_heartbeat)
+        else:
+            self._stop_in(cancel_at - now, cancel)
+
+    def _stop_in(self, delay_s: float, step: Callable[[], object]) -> None:
         if self._stop_timer is not None:
             self._stop_timer.cancel()
-        self._stop_timer = self._loop.call_later(left_s, self._stop_at_heartbeat, cancel, cancel_at)
-
-    def _stop_at_heartbeat(self, cancel: Callable[[], object], cancel_at: float) -> None:
-        self.must_stop = True
-        if self.has_sent_heartbeat:
-            cancel_at = max(cancel_at, self.heartbeat_at + STOP_AFTER_S)
-        # The watchdog comes first, so that a hang counts as one.
-        hung_at = self.heartbeat_at + (self.rules.timeout_s or self.rules.late_after_s) + 2 * CHECK_EVERY_S
-        self._stop_timer = self._loop.call_later(min(cancel_at, hung_at) - self._clock(), cancel)
+        if delay_s > 0:
+            self._stop_timer = self._loop.call_later(delay_s, step)
+        else:
+            step()
 
     def note_return(self) -> None:
         """Thread-safe. The pause counts from here, even if the event loop learns of it later."""
@@ -261,8 +321,8 @@ def heartbeat() -> None:
     nothing, as in a unit test, or in a thread to which you have not copied the function's context.
 
     Raises:
-        NotLeaderError: the lease has been lost. In a repeated function or a supervisor, also if the work is being
-            handed over and the call has had its time.
+        NotLeaderError: the lease has been lost. Also if the work is being handed over and the call has had its time,
+            unless the function has a ``stop``.
     """
     call = current_call.get()
     if call is not None:
@@ -281,6 +341,7 @@ class StopEvent(threading.Event):
     def __init__(self, call: WatchedCall) -> None:
         super().__init__()
         self._call = call
+        call.listens = Listens.TO_STOP_EVENT
 
     def is_set(self) -> bool:
         self._show_life(0.0)
