@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Sequence
+from datetime import datetime
 from typing import TYPE_CHECKING, Final
 
 from tenure._options import Parser, open_coordinator
@@ -22,9 +23,9 @@ NODES_IN_TABLE: Final = 3
 ERROR_COLUMNS: Final = 80
 
 DESCRIPTION = """
-List the leaders, latches, supervisors and recently used elector names, with who leads, the standbys
-and the last error. With NAME, show the details of each election whose name starts with it, including
-why a strategy chose the leader.
+List the leaders, latches, supervisors and recently used elector names, with who leads, the standbys,
+a leader's last success and the last error. With NAME, show the details of each election whose name
+starts with it, including why a strategy chose the leader.
 
 states:
   led          somebody leads
@@ -104,16 +105,21 @@ def _table(elections: Sequence[ElectionStatus]) -> str:
             _state(each),
             _some(list(dict.fromkeys(leader.node_id for leader in each.leaders))),
             _some(each.standbys),
+            _last_success(each.last_success) if each.slots else "",
             each.last_error and _error_summary(each.last_error)[:ERROR_COLUMNS],
         )
         for each in elections
     ]
-    text = table(("name", "kind", "state", "leaders", "standbys", "last error"), rows)
+    text = table(("name", "kind", "state", "leaders", "standbys", "last success", "last error"), rows)
     return text + f"{plural(len(rows), 'election')}\n"
 
 
 def _state(election: ElectionStatus) -> str:
     return f"{election.state}, hung" if election.hang else election.state
+
+
+def _last_success(at: datetime | None) -> str:
+    return "none" if at is None else moment(at)
 
 
 def _some(nodes: Sequence[str]) -> str:
@@ -147,6 +153,10 @@ def _details(election: ElectionStatus) -> str:
         ("standbys", ", ".join(election.standbys) or "none"),
         ("strategy", election.strategy),
         ("reason", election.choice),
+        *(
+            ("last success", _last_success(each.last_success) + (f" (slot {each.slot})" if is_group else ""))
+            for each in election.slots
+        ),
         ("hung", election.hang),
         ("warning", election.warning),
         *(("notice", notice) for notice in election.notices),

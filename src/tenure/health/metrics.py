@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from tenure.core.holder_metrics import labels, metric_lines
 from tenure.core.problems import Problem
+from tenure.electors.reports.status import ElectionStatus
 
 
 def problem_gauges(problems: Sequence[Problem] | None) -> str:
@@ -16,3 +17,10 @@ def problem_gauges(problems: Sequence[Problem] | None) -> str:
         *metric_lines("problems", "gauge", "1 for each problem that the health check reports.", series),
     ]
     return "\n".join([*lines, ""])
+
+
+def leader_gauges(elections: Iterable[ElectionStatus]) -> str:
+    """Return the last success of each leader that has had one in all of its slots."""
+    series = {labels(name=each.name): each.last_success.timestamp() for each in elections if each.last_success}
+    about = "When the leader's function last succeeded, in its worst slot."
+    return "\n".join([*metric_lines("leader_last_success_timestamp_seconds", "gauge", about, series), ""])

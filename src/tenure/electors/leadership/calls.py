@@ -122,6 +122,7 @@ class WatchedCall:
 
     Attributes:
         thread: the identifier of the thread that runs a blocking function, or None.
+        has_failed: whether it has raised, or was hanging when it ended.
         timed_out: whether the watchdog has ended the lease.
         hung_s: while the call is being reported, the limit that it has exceeded, and otherwise 0.
         unwanted_at: from when it should no longer be running, because its term is over.
@@ -142,6 +143,7 @@ class WatchedCall:
         assert task is not None
         self.lease = lease
         self.thread: int | None = None
+        self.has_failed = False
         self.timed_out = False
         self.hung_s = 0.0
         self.listens = Listens.NOT_AT_ALL if rules.timeout_s is None else Listens.AT_HEARTBEATS
@@ -206,6 +208,20 @@ class WatchedCall:
             self._has_succeeded = True
             if self._on_success is not None:
                 self._on_success()
+
+    def alive_at(self, now: float) -> float:
+        """Return the time of an endless call's latest sign of life in its term. Thread-safe."""
+        until = self._worked_until(now)
+        return until - max(0.0, self.silent_s(until))
+
+    def unfinished_s(self, now: float) -> float:
+        """Return how long it has run, or 0 if it has succeeded, raised or hung. Thread-safe."""
+        if self._has_succeeded or self.has_failed or self.hung_s:
+            return 0.0
+        return max(0.0, self._worked_until(now) - self.began_at)
+
+    def _worked_until(self, now: float) -> float:
+        return min(now, self.returned_at or now, self.unwanted_at)
 
     def attempt_s(self, now: float) -> float:
         """Return how long the attempt has taken. In an endless call that works, each sign of life begins a new one."""
@@ -303,6 +319,8 @@ class WatchedCall:
 
     def close(self) -> None:
         self.note_return()
+        if self.hung_s:
+            self.has_failed = True
         self.set_hung(0.0)
         if self._stop_timer is not None:
             self._stop_timer.cancel()
