@@ -13,7 +13,7 @@ from tenure.cli.main import report_error
 from tenure.electors.reports.reporter import error_message
 from tenure.observe.history import History, LoggingSink, MemorySink
 from tenure.runtime import logs
-from tenure.runtime.masking import error_text
+from tenure.runtime.masking import MASKED_MAX_CHARACTERS, error_text
 from tenure.strategic import CandidateInfo, Candidates, ScoredStrategy
 from tests.electors.support_presence import elections
 from tests.support import eventually
@@ -55,7 +55,7 @@ def test_passwords_are_masked(text: str, masked: str) -> None:
 
 
 def test_long_quoted_value_needs_little_memory() -> None:
-    text = '{"key": "' + "a\\n" * 100_000 + '"}'
+    text = '{"key": "' + "a\\n" * (MASKED_MAX_CHARACTERS // 4) + '"}'
     tracemalloc.start()
     try:
         assert error_text(text) == '{"key": ***}'
@@ -102,3 +102,43 @@ def test_arguments_and_exceptions_cannot_forge_a_line(line_break: str, caplog: p
     lines = logging.Formatter().format(caplog.records[0]).splitlines()
     assert lines[0].startswith(f"job.failed id={repr(text)[1:-1]} token=7 ")
     assert not [line for line in lines if line.startswith("forged") or "hunter2" in line or not line.isprintable()]
+
+
+@pytest.mark.parametrize(("extra", "end"), [(0, "***"), (1, "*** [and 1 more characters]")])
+def test_only_the_beginning_of_a_huge_error_is_searched(extra: int, end: str) -> None:
+    text = " postgresql://app:hunter2".rjust(MASKED_MAX_CHARACTERS, "a") + "x" * extra
+    assert error_text(text, None).endswith(f"a postgresql://app:{end}")
+
+
+class Huge(Exception):
+    def __init__(self) -> None:
+        super().__init__("a" * 5_000_000)
+
+
+class BrokenAttributes(Exception):
+    def __getattr__(self, name: str) -> object:
+        raise KeyError(name)
+
+
+class BrokenText(Exception):
+    def __str__(self) -> str:
+        raise SystemExit
+
+
+@pytest.mark.parametrize("kind", [Huge, BrokenAttributes, BrokenText])
+def test_leader_goes_on_after_a_hostile_error(
+    tenure_local: tenure.Coordinator, caplog: pytest.LogCaptureFixture, kind: type[Exception]
+) -> None:
+    calls: list[None] = []
+
+    @tenure.leader(tenure_local, "import", pause=3600)
+    def work() -> None:
+        calls.append(None)
+        if len(calls) == 1:
+            raise kind
+
+    with work:
+        eventually(lambda: len(calls) == 2, 30)
+    logs.flush(30)
+    assert kind.__name__ in caplog.text
+    assert len(caplog.text) < 2 * MASKED_MAX_CHARACTERS

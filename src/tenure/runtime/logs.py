@@ -20,7 +20,7 @@ from typing import Final
 
 from tenure.runtime.errors import OUTAGE
 from tenure.runtime.forks import PerProcess
-from tenure.runtime.masking import error_text
+from tenure.runtime.masking import describe, error_text
 from tenure.runtime.threads import DaemonThread
 
 QUEUED_MAX: Final = 10_000
@@ -93,7 +93,13 @@ def _sanitized(record: logging.LogRecord) -> logging.LogRecord:
         record.args = tuple(map(_safe_argument, record.args))
     if record.exc_info:
         # Formatters use this text instead of formatting the exception again.
-        record.exc_text = _safe_traceback(traceback.format_exception(*record.exc_info))
+        _, error, trace = record.exc_info
+        try:
+            parts = traceback.format_exception(*record.exc_info)
+        except Exception:
+            # The exception has a method that raises, such as ``__getattr__``.
+            parts = [*traceback.format_tb(trace), "" if error is None else describe(error)]
+        record.exc_text = _safe_traceback(parts)
     return record
 
 
@@ -102,7 +108,7 @@ def _safe_argument(value: object) -> object:
         return value
     try:
         text = str(value)
-    except Exception:
+    except (Exception, SystemExit):
         return type(value).__name__
     safe = error_text(text, None) if isinstance(value, BaseException) else text
     if not safe.isprintable():

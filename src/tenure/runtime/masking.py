@@ -6,6 +6,8 @@ import re
 from typing import Final
 
 ERROR_MAX_CHARACTERS: Final = 300
+# Even a log shows no more of one error. A search holds the GIL, so that of a huge text would let every lease expire.
+MASKED_MAX_CHARACTERS: Final = 20_000
 
 # The first match takes the whole word, so that hostile text cannot make the search quadratic.
 _AFTER_USER: Final = re.compile(r"(://[^\s:/[]*:)(\S+)")
@@ -20,7 +22,9 @@ _PARAMETER: Final = re.compile(
 
 def error_text(text: str, limit: int | None = ERROR_MAX_CHARACTERS) -> str:
     """Mask the passwords in URLs and in parameters such as ``password=``, and truncate to ``limit`` characters."""
-    masked = _PARAMETER.sub(r"\1***", _AFTER_USER.sub(_without_password, text))
+    masked = _PARAMETER.sub(r"\1***", _AFTER_USER.sub(_without_password, text[:MASKED_MAX_CHARACTERS]))
+    if len(text) > MASKED_MAX_CHARACTERS:
+        masked += f" [and {len(text) - MASKED_MAX_CHARACTERS} more characters]"
     return masked[:limit].encode(errors="replace").decode()
 
 
@@ -40,5 +44,5 @@ def describe(error: BaseException) -> str:
     """Return the type and the masked message of an exception. Never raises."""
     try:
         return error_text(f"{type(error).__name__}: {error}")
-    except Exception:
+    except (Exception, SystemExit):
         return type(error).__name__
