@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+import itertools
+from collections.abc import Awaitable, Callable, Iterator
 from typing import Any
 
 import pytest
@@ -12,13 +13,14 @@ import tenure
 from tenure.health.elections import check_elections
 from tests.electors.leadership.support import NAME
 from tests.simulation.elections.world import Machines
+from tests.simulation.jobs.backends import SimulatedStore
 
 
 class Service(Machines):
     """Leaders that note their node id at the beginning of each term."""
 
-    def __init__(self) -> None:
-        super().__init__(seed=0, on_store=False)
+    def __init__(self, *, on_store: bool = False) -> None:
+        super().__init__(seed=0, on_store=on_store)
         self.terms: list[str] = []
         self._operator, self.coordinator = self.connect("operator")
 
@@ -35,14 +37,18 @@ class Service(Machines):
         process.call_soon(lead.start)
         self.wait(1)
 
-    def do(self, work: Any) -> None:
-        self.complete(self._operator.spawn(work))
+    def do(self, work: Any) -> Any:
+        return self.complete(self._operator.spawn(work))
 
     def wait(self, seconds: float) -> None:
         self.do(asyncio.sleep(seconds))
 
     def problems(self) -> list[str]:
-        return [each.kind for each in self.complete(self._operator.spawn(check_elections(self.coordinator)))]
+        return [each.kind for each in self.do(check_elections(self.coordinator))]
+
+    def lose_all_writes(self) -> None:
+        assert isinstance(self._server, SimulatedStore)
+        self._server.lose_writes(self.timeline.now, down_s=1)
 
     def kill_leader(self) -> None:
         next(each for each in self.processes if each.name == self.terms[-1]).kill()
@@ -55,3 +61,67 @@ def service() -> Iterator[Service]:
     crashes = service.timeline.crashes[:]
     service.close()
     assert not crashes
+
+
+class Replica:
+    """A process with a leader, or with a supervisor of one key. It notes the time and the token of each call."""
+
+    def __init__(
+        self, service: Service, work: Callable[[], Awaitable[object]], tool: str = "leader", **options: Any
+    ) -> None:
+        self.process, coordinator = service.connect(f"host-{len(service.processes)}")
+        self.times: list[float] = []
+        self.tokens: list[int] = []
+
+        async def call(*key: object) -> None:
+            self.times.append(service.timeline.now)
+            self.tokens.append(tenure.assert_leader().token)
+            await work()
+
+        self.runner: Any
+        if tool == "leader":
+            self.runner = tenure.aio.leader(coordinator, NAME, **options)(call)
+            self.process.call_soon(self.runner.start)
+        else:
+            self.runner = tenure.aio.Supervisor(coordinator, lambda: ["key"], call, name=NAME, **options)
+            self.process.spawn(self.runner.run())
+        service.wait(0.5)
+
+    def close(self) -> None:
+        self.process.spawn(self.runner.close())
+
+    def gaps(self) -> list[int]:
+        return [round(later - earlier) for earlier, later in itertools.pairwise(self.times)]
+
+
+async def succeed() -> None:
+    pass
+
+
+async def fail() -> None:
+    raise OSError("the password is wrong")
+
+
+async def consume(seconds: int = 100_000) -> None:
+    for _ in range(seconds):
+        tenure.heartbeat()
+        await asyncio.sleep(1)
+
+
+def in_turn(*works: Callable[[], Awaitable[object]]) -> Callable[[], Awaitable[object]]:
+    """Return a function that behaves like the next of ``works`` in each call, and like the last from then on."""
+    remaining = iter(works)
+
+    async def work() -> None:
+        await next(remaining, works[-1])()
+
+    return work
+
+
+def problems_during(service: Service, seconds: int) -> set[str]:
+    """Return what the checks have found. A check without a problem is an empty string."""
+    found = set()
+    for _ in range(seconds // 5):
+        service.wait(5)
+        found.add("".join(service.problems()))
+    return found

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
 import logging
 import math
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -16,74 +15,18 @@ import tenure
 from tenure.electors.leadership.calls import CallRules, Listens, stop_times
 from tenure.electors.reports.status import forget_election, request_step_down
 from tests.electors.leadership.support import NAME, ranked
-from tests.electors.leadership.support_simulated import Service
+from tests.electors.leadership.support_simulated import (
+    Replica,
+    Service,
+    consume,
+    fail,
+    in_turn,
+    problems_during,
+    succeed,
+)
 from tests.simulation.elections.worker import hang_for
 
 BOTH_TOOLS = pytest.mark.parametrize("tool", ["leader", "supervisor"])
-
-
-class Replica:
-    """A process with a leader, or with a supervisor of one key. It notes the time and the token of each call."""
-
-    def __init__(
-        self, service: Service, work: Callable[[], Awaitable[object]], tool: str = "leader", **options: Any
-    ) -> None:
-        self.process, coordinator = service.connect(f"host-{len(service.processes)}")
-        self.times: list[float] = []
-        self.tokens: list[int] = []
-
-        async def call(*key: object) -> None:
-            self.times.append(service.timeline.now)
-            self.tokens.append(tenure.assert_leader().token)
-            await work()
-
-        self.runner: Any
-        if tool == "leader":
-            self.runner = tenure.aio.leader(coordinator, NAME, **options)(call)
-            self.process.call_soon(self.runner.start)
-        else:
-            self.runner = tenure.aio.Supervisor(coordinator, lambda: ["key"], call, name=NAME, **options)
-            self.process.spawn(self.runner.run())
-        service.wait(0.5)
-
-    def close(self) -> None:
-        self.process.spawn(self.runner.close())
-
-    def gaps(self) -> list[int]:
-        return [round(later - earlier) for earlier, later in itertools.pairwise(self.times)]
-
-
-async def succeed() -> None:
-    pass
-
-
-async def fail() -> None:
-    raise OSError("the password is wrong")
-
-
-async def consume(seconds: int = 100_000) -> None:
-    for _ in range(seconds):
-        tenure.heartbeat()
-        await asyncio.sleep(1)
-
-
-def in_turn(*works: Callable[[], Awaitable[object]]) -> Callable[[], Awaitable[object]]:
-    """Return a function that behaves like the next of ``works`` in each call, and like the last from then on."""
-    remaining = iter(works)
-
-    async def work() -> None:
-        await next(remaining, works[-1])()
-
-    return work
-
-
-def problems_during(service: Service, seconds: int) -> set[str]:
-    """Return what the checks have found. A check without a problem is an empty string."""
-    found = set()
-    for _ in range(seconds // 5):
-        service.wait(5)
-        found.add("".join(service.problems()))
-    return found
 
 
 @pytest.mark.shows("P5")
@@ -280,6 +223,42 @@ def test_heartbeat_that_raises_for_a_handover_is_no_failure_however_it_is_wrappe
         assert problems_during(service, 15) == {""}
     assert replicas[-1].times
     assert not caplog.text
+
+
+@pytest.mark.shows("Q3")
+@BOTH_TOOLS
+@pytest.mark.parametrize("check", [tenure.heartbeat, tenure.assert_leader])
+def test_task_that_is_left_behind_cannot_go_on_although_the_lease_does(
+    service: Service, tool: str, check: Callable[[], object]
+) -> None:
+    errors = []
+
+    async def send_outbox() -> None:
+        try:
+            while True:
+                await asyncio.sleep(2)
+                check()
+        except tenure.NotLeaderError as error:
+            errors.append(error.detail)
+
+    replica = Replica(service, in_turn(succeed, lambda: asyncio.gather(fail(), send_outbox()), succeed), tool, pause=1)
+    service.wait(10)
+    assert len(set(replica.tokens)) == 1
+    assert ["left behind" in each for each in errors] == [True]
+
+
+@pytest.mark.shows("Q3")
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="the context of a task requires Python 3.12")
+@pytest.mark.parametrize("leaves_task", [True, False])
+def test_task_that_is_left_behind_is_logged_once(
+    service: Service, caplog: pytest.LogCaptureFixture, leaves_task: bool
+) -> None:
+    async def send_outbox() -> None:
+        await asyncio.sleep(3600 if leaves_task else 0)
+
+    Replica(service, in_turn(succeed, lambda: asyncio.gather(fail(), send_outbox())), pause=1)
+    service.wait(200)
+    assert (caplog.text.count("work.left_behind"), ", in send_outbox\n" in caplog.text) == (leaves_task, leaves_task)
 
 
 @pytest.mark.shows("Q8")

@@ -24,8 +24,13 @@ from tenure.core.api.lease import AsyncLease
 from tenure.electors import context
 from tenure.electors.reports.records import STEADY_S
 from tenure.electors.runs.cancellation import call_loop
+from tenure.observe import jobs
+from tenure.runtime import logs
 from tenure.runtime.errors import LossReason, NotLeaderError
+from tenure.runtime.forks import PerProcess
 from tenure.runtime.stacks import stack_of_task, stack_of_thread
+
+log = logs.Logger(__name__)
 
 LATE_AFTER_S: Final = 600.0
 # How often the watchdog applies the limits.
@@ -114,7 +119,9 @@ class Stopping(enum.Enum):
 
 
 class WatchedCall:
-    """One call of the user's function, which the current task awaits. It implements ``context.LockObserver``.
+    """One call of the user's function, which the current task awaits.
+
+    It implements ``context.LockObserver`` and ``context.LeaderCall``.
 
     Args:
         on_success: called at most once, on the task's event loop.
@@ -164,6 +171,8 @@ class WatchedCall:
         self._is_judged = not rules.is_endless
         self._stop_timer: asyncio.TimerHandle | None = None
         self.began_at = self.heartbeat_at = self._alive_until = self._clock()
+        if rules.late_after_s < math.inf:
+            _running.get().add(self)
 
     # Progress and success.
 
@@ -317,7 +326,11 @@ class WatchedCall:
         if self.returned_at is None:
             self.returned_at = self._clock()
 
+    def has_ended_under(self, lease: context.AnyLease) -> bool:
+        return self.returned_at is not None and lease._state is self.lease._state
+
     def close(self) -> None:
+        _running.get().discard(self)
         self.note_return()
         if self.hung_s:
             self.has_failed = True
@@ -329,6 +342,8 @@ class WatchedCall:
 
 
 current_call: Final[ContextVar[WatchedCall | None]] = ContextVar("tenure_watched_call", default=None)
+# The calls in this process for which heartbeats matter.
+_running: Final[PerProcess[weakref.WeakSet[WatchedCall]]] = PerProcess(weakref.WeakSet)
 
 
 def heartbeat() -> None:
@@ -336,17 +351,34 @@ def heartbeat() -> None:
 
     This restarts the function's ``timeout`` and ``late_after``. It makes no request and never blocks, so coroutines
     call it without ``await``. Under any other lease, it only does what ``assert_leader`` does. Without a lease it does
-    nothing, as in a unit test, or in a thread to which you have not copied the function's context.
+    nothing, as in a unit test.
+
+    A thread needs a copy of the function's context, which ``asyncio.to_thread`` makes. For the threads of a library,
+    take ``context = contextvars.copy_context()`` in the function, and call ``context.copy().run(tenure.heartbeat)``.
+    The first heartbeat that comes from any other thread, or from a job, logs the warning ``heartbeat.ignored``.
 
     Raises:
         NotLeaderError: the lease has been lost. Also if the work is being handed over and the call has had its time,
-            unless the function has a ``stop``.
+            unless the function has a ``stop``, and in a task or thread that an earlier call has left behind.
     """
     call = current_call.get()
     if call is not None:
         context.assert_leader(call.lease.name)
         call.heartbeat()
-    elif context.current_lease() is not None:
+        return
+    if (job_call := jobs.current_call.get()) is not None:
+        log.warning_once(
+            "heartbeat.ignored job=%s hint=heartbeats do not extend a job's timeout or late_after; "
+            "raise those, and call tenure.assert_leader() to check the lease",
+            job_call.job,
+        )
+    elif _running.get():
+        log.warning_once(
+            "heartbeat.ignored thread=%s hint=it came from a thread or task that no leader or supervisor has started; "
+            "take context = contextvars.copy_context() in the function, and call context.copy().run(tenure.heartbeat)",
+            threading.current_thread().name,
+        )
+    if context.current_lease() is not None:
         context.assert_leader()
 
 
