@@ -20,6 +20,7 @@ from tests.simulation.elections.script import (
     PAUSE_S,
     SICK,
     SLOW_FAILURE_S,
+    TERMINATION_S,
     TIMEOUT_S,
     WORKING,
     Condition,
@@ -52,6 +53,10 @@ AFTERMATH_S = 60.0
 # After these times, code that has been told to stop is a problem, and so is a service without any process.
 OVERRUN_S = 60.0
 ABANDONED_S = 120.0
+# A leader's slot may be without a success for ``late_after``, but at least this long, beyond its pause.
+LATE_MIN_S = 120.0
+# An endless call shows its success only after this long.
+STEADY_S = 30.0
 # The tolerance for the beginning and the end of such a problem.
 REPORTING_S = 15.0
 HISTOGRAM_S = (30, 60, 90, 180, 360, 720, 1440, math.inf)
@@ -93,6 +98,7 @@ class Judge:
         self._attempt_s = max((each for each in map(script.attempt_s, self._faults) if each < math.inf), default=0.0)
         # The limits above include the usual pause, call and timeout. A handover may waste one call.
         self._extra_pause_s = script.pause_s - PAUSE_S + 2 * (script.call_s - CALL_S)
+        self._late_s = script.pause_s + max(script.timeout_s, LATE_MIN_S)
         self._extra_s = self._extra_pause_s
         if self._faults.intersection(HUNG) or self._attempt_s > SLOW_FAILURE_S:
             self._extra_s += max(0.0, script.timeout_s - TIMEOUT_S)
@@ -113,6 +119,7 @@ class Judge:
             self._stranded(),
             self._not_resumed(),
             self._crowded_out(),
+            self._noticed_late(),
             self._unnoticed(),
             self._unreported(),
             self._false_alarms(),
@@ -170,12 +177,17 @@ class Judge:
             recently = now - self._unnoticed_s - self._attempt_s
             recent = [each for replica in self._replicas for each in self._conditions(replica, recently, now)]
             since = now - self._gap_s - sum(map(self._delay_s, recent))
-            if since < 0 or self._is_backend_down(since, now):
+            if since < 0 or self._is_backend_down(since, now) or self._is_recycled_too_often(since, now):
                 continue
             if able := [replica for replica in self._replicas if self._is_able(replica, since, now)]:
                 self._counts["checks that work is done"] += 1
                 for name in self._undone(able, since, now):
                     yield f"a healthy replica could do {name}, but nobody did from {since:.0f} to {now} s"
+
+    def _is_recycled_too_often(self, since: float, until: float) -> bool:
+        """Return whether a replica with long passes was restarted twice. ``_unnoticed`` checks that this is reported."""
+        restarts = Counter(each.replica for each in self.script.restarts if since - TERMINATION_S <= each.at <= until)
+        return self.script.has_steps and max(restarts.values(), default=0) > 1
 
     def _delay_s(self, condition: Condition) -> float:
         """Return for how long a replica in this condition may hold up the work, however many workers it has."""
@@ -223,15 +235,34 @@ class Judge:
     # The health check tells the truth.
 
     def _unnoticed(self) -> Iterator[str]:
+        """Each slot of a leader succeeds in time or is reported. Nothing excuses it."""
         script = self.script
+        if script.kind == "supervisor":
+            return
+        # Two calls may have been interrupted just before they would have ended, or been late.
+        longest_s = max([script.call_s, *(min(script.attempt_s(each), script.timeout_s) for each in self._faults)])
+        if script.has_steps:
+            longest_s = max(longest_s, self._attempt_s)
+        allowed_s = self._late_s + 2 * longest_s + REPORTING_S
+        for now, problems in self.health:
+            if now >= allowed_s and self._idle_slots(now - allowed_s, now + RESUMING_S):
+                self._counts["checks that a slot without a success is reported"] += 1
+                if not problems and not self._is_backend_down(now, now):
+                    yield f"health is green at {now:.0f} s, although a slot has not succeeded for {allowed_s:.0f} s"
+
+    def _noticed_late(self) -> Iterator[str]:
+        """Errors, hangs and quick crashes are reported sooner, unless something hides their cause."""
+        script = self.script
+        if not self._faults.difference([Condition.CRASHES_SLOWLY]) and script.has_steps:
+            return
         # A service whose only worker is being replaced has been stopped on purpose.
-        excused_s = HEALTH_EVERY_S if sum(script.workers) == 1 else 0.0
+        hidden_s = HEALTH_EVERY_S if sum(script.workers) == 1 else 0.0
         if self._faults.intersection((*HUNG, Condition.RAISES_SLOWLY)):
             # The time of a slow call is lost if its worker is replaced before the call has failed or is late.
-            excused_s = self._unnoticed_s
+            hidden_s = self._unnoticed_s
         for now, problems in self.health:
             since = now - self._unnoticed_s
-            if any(0 <= now - each.at < excused_s for each in script.restarts) or self._is_refilling(since, now):
+            if any(0 <= now - each.at < hidden_s for each in script.restarts) or self._is_refilling(since, now):
                 continue
             if since >= 0 and not self._is_backend_down(since, now):
                 # After a repair, health may turn green just before the next call ends.
@@ -267,10 +298,35 @@ class Judge:
         periods = [(began, ended) for began, ended, _ in self._overdue() if began < ended]
         return any(began - REPORTING_S <= now < ended + REPORTING_S for began, ended in periods)
 
+    def _is_really_late(self, now: float) -> bool:
+        """Return whether a slot is late because it had no process, or because two of its passes were interrupted."""
+        script = self.script
+        if script.kind == "supervisor":
+            return False
+        # The first success of an endless call is not known at once.
+        known_at = now - REPORTING_S - (STEADY_S if script.is_endless else 0.0)
+        for slot in range(script.slots):
+            entries = [each for each in self._between(0.0, known_at) if each.slot == slot]
+            done_at = max((each.at + script.pause_s for each in entries if each.done), default=0.0)
+            if now < done_at + max(script.timeout_s, LATE_MIN_S) - REPORTING_S:
+                continue
+            done_at -= script.pause_s
+            calls = sum(each.slot == slot and not each.done for each in self._between(done_at + CALL_S / 2, now))
+            is_interrupted_twice = calls > 2 and self._is_recycled_too_often(done_at, now)
+            if is_interrupted_twice or self._has_too_few_workers(done_at, now):
+                self._counts["alarms that are allowed because the work is late"] += 1
+                return True
+        return False
+
+    def _has_too_few_workers(self, since: float, until: float) -> bool:
+        script = self.script
+        present = [each for each in self._replicas if Condition.ABSENT not in self._conditions(each, since, until)]
+        return sum(script.workers[each] for each in present) < script.slots
+
     def _false_alarms(self) -> Iterator[str]:
         """Only a sick replica or a backend that is down is a cause for alarm, and not for long after it has gone."""
         for now, problems in self.health:
-            if self._is_overdue(now):
+            if self._is_overdue(now) or self._is_really_late(now):
                 continue
             recent = {each for one in self._replicas for each in self._conditions(one, now - self._recovery_s, now)}
             if not recent.intersection(SICK) and not self._is_backend_down(now - RETRY_S, now + HEALTH_EVERY_S):
@@ -327,7 +383,7 @@ class Judge:
         script = self.script
         present = [each for each in self._replicas if script.phases[-1].conditions[each] is Condition.HEALTHY]
         holders = self.holders(health.at)
-        signs = {GREEN: not health.problems}
+        signs = {GREEN: not health.problems or self._has_too_few_workers(health.at, health.at)}
         if script.kind == "supervisor":
             workers = sum(script.workers[each] for each in present)
             share, left_over = divmod(script.keys, workers)
@@ -340,7 +396,8 @@ class Judge:
     def _missing(self) -> list[str]:
         """Return what the last two health checks lack for the run to end."""
         script = self.script
-        has_had_events = script.restarts or script.backend_outages or script.freezes or script.error_every_s < math.inf
+        events = (*script.restarts, *script.step_downs, *script.backend_outages, *script.freezes)
+        has_had_events = events or script.error_every_s < math.inf
         if len(self.health) < 2 or self.health[-2].at < script.calm_at + (AFTERMATH_S if has_had_events else 0.0):
             return ["more time passes"]
         before, last = self.health[-2:]
@@ -400,8 +457,12 @@ class Judge:
     def _is_backend_down(self, since: float, until: float) -> bool:
         return any(began <= until and since < ended + RECONNECTING_S for began, ended in self.script.backend_outages)
 
+    def _idle_slots(self, since: float, until: float) -> int:
+        """Count the slots of a leader that have not succeeded in a period, however many workers there are."""
+        return self.script.slots - len({each.slot for each in self._between(since, until) if each.done})
+
     def _undone(self, replicas: Sequence[int], since: float, until: float) -> list[str]:
-        """Return the work that these replicas wanted during a whole period, and that has not succeeded in it."""
+        """Return the work that these replicas wanted and had workers for during a whole period, and did not do."""
         script = self.script
         workers: Counter[str] = Counter()
         for replica in replicas:

@@ -13,6 +13,7 @@ from tenure.electors.leadership import backoff, watchdog
 from tenure.electors.leadership.calls import CallRules, StopEvent, WatchedCall
 from tenure.electors.leadership.failures import FailureRecord
 from tenure.electors.leadership.loop import Leadership
+from tenure.electors.reports import progress
 from tenure.electors.reports.reporter import ElectionReporter
 from tenure.health import elections as health
 from tenure.recipes.supervision import failures, service
@@ -151,6 +152,16 @@ MUTANTS = {
     ),
     "a service without processes is a problem at once": _mutant(
         patched(health, "NO_WORKER_S", 0.0), "stopped", FALSE_ALARM
+    ),
+    "a handover cancels a leader's endless coroutine": _mutant(_CANCELS_AT_ONCE, "passes", SAFETY + "two holders"),
+    "only causes are reported": _mutant(patched(health, "_overdue", lambda *args: None), "silent", GREEN),
+    "every unfinished call is excused": _mutant(patched(progress, "EXCUSED_CALLS", 100), "silent", GREEN),
+    "only one unfinished call is excused": _mutant(patched(progress, "EXCUSED_CALLS", 1), "passes", FALSE_ALARM),
+    "no unfinished call is excused": _mutant(
+        patched(WatchedCall, "unfinished_s", lambda *args: 0.0), "passes", FALSE_ALARM
+    ),
+    "an endless call succeeds only once": _mutant(
+        patched(WatchedCall, "alive_at", lambda call, now: call.began_at), "passes", FALSE_ALARM
     ),
     "heartbeats make a repeated call a success": _mutant(
         replaced(WatchedCall, "heartbeat", partial(_succeeds, is_endless=False)), "failing", GREEN, seed=175

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from tests.simulation.elections import contract
+from tests.simulation.elections import contract, outcomes
 from tests.simulation.elections.incidents import draw_mixed_script, draw_outage_script, draw_routine_script
 from tests.simulation.elections.script import KINDS, draw_script, draw_slow_script, draw_tenants_script
 from tests.simulation.elections.world import World
@@ -24,6 +24,8 @@ _SPECIAL = {
     "mixed": draw_mixed_script,
     "repeated": contract.draw_repeated_script,
     "endless": contract.draw_endless_script,
+    "silent": outcomes.draw_silent_script,
+    "passes": outcomes.draw_passes_script,
     **SMALL_PROFILES,
 }
 PROFILES = (*KINDS, *_SPECIAL)

@@ -18,7 +18,10 @@ TIMEOUT_S = 15.0
 CALL_S = 0.3
 SLOW_FAILURE_S = 10.0
 SLOW_STOP_S = 60.0
+SLOW_CRASH_S = 200.0
 RESTART_S = 3.0
+# A worker that is still closing after this long is killed, as in Kubernetes.
+TERMINATION_S = 30.0
 BAD_KEY = "key-1"
 
 
@@ -34,6 +37,7 @@ class Condition(enum.Enum):
     STOPS_SLOWLY = "hangs, and takes a minute to stop"
     BLOCKED = "blocks its event loop"
     CRASHES = "crashes whenever it works"
+    CRASHES_SLOWLY = "runs out of memory late in each call"
     RETURNS = "returns from its endless function"
 
 
@@ -83,8 +87,9 @@ class Script:
         slow_failure_s: how long a call takes to raise slowly.
         is_endless: the function has its own loop, and sleeps for ``pause_s`` itself.
         heartbeat_comes_first: an endless function sends it before each call, and otherwise after.
-        has_steps: a repeated call that is slow to fail sends heartbeats meanwhile.
+        has_steps: a repeated call that is slow to succeed or to fail sends heartbeats meanwhile.
         error_every_s: until the last phase, a single healthy call raises this long after the previous one did.
+        step_downs: when an operator asks a leader to step down.
         backend_outages: when tenure's own backend goes down, and when it returns.
         ignores_stop_from: an endless function that is told to stop after this time goes on until the last phase.
     """
@@ -107,6 +112,7 @@ class Script:
     is_blocking: bool = False
     error_every_s: float = math.inf
     restarts: tuple[Restart, ...] = ()
+    step_downs: tuple[float, ...] = ()
     backend_outages: tuple[tuple[float, float], ...] = ()
     freezes: tuple[Freeze, ...] = ()
     ignores_stop_from: float = math.inf
@@ -123,13 +129,15 @@ class Script:
     def calm_at(self) -> float:
         """Return the time after which nothing more happens to the service."""
         returns = [ended for _, ended in self.backend_outages]
-        return max([self.repaired_at, *returns, *(each.at for each in self.restarts)])
+        return max([self.repaired_at, *returns, *self.step_downs, *(each.at for each in self.restarts)])
 
     def attempt_s(self, condition: Condition) -> float:
         """Return how long a call in this condition takes to fail or to time out."""
         timeout_s = self.timeout_s if self.has_timeout else math.inf
         if condition is Condition.RAISES_SLOWLY:
             return min(self.slow_failure_s, timeout_s)
+        if condition is Condition.CRASHES_SLOWLY:
+            return SLOW_CRASH_S
         return timeout_s if condition in HUNG else 0.0
 
     def phase_at(self, now: float) -> Phase:
@@ -163,6 +171,7 @@ class Script:
         lines += [f"{self.pause_s=} {self.timeout_s=} {self.hung_keys=} {self.call_s=} {self.slow_failure_s=}"]
         lines += [f"{self.error_every_s=} {self.backend_outages=} {self.restarts=} {self.freezes=}"]
         lines += [f"{self.is_endless=} {self.is_blocking=} {self.heartbeat_comes_first=} {self.ignores_stop_from=}"]
+        lines += [f"{self.step_downs=}"]
         lines += [f"{each.began:6.0f} s: {' | '.join(one.value for one in each.conditions)}" for each in self.phases]
         return "\n".join(lines).replace("self.", "")
 
@@ -184,6 +193,7 @@ def draw_script(kind: str, seed: int, *, changes: int = 4, long_s: float = 130.0
     workers = tuple(draw.choice((1, 1, 2, 3, 4, 4)) for _ in range(draw.choice((2, 3, 3))))
     possible = [each for each in Condition if kind == "supervisor" or each not in _ABOUT_KEYS]
     possible.remove(Condition.RETURNS)
+    possible.remove(Condition.CRASHES_SLOWLY)
     conditions = [Condition.HEALTHY] * len(workers)
     if draw.random() < 0.3:
         conditions[draw.randrange(len(workers))] = Condition.ABSENT

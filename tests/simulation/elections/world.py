@@ -12,11 +12,12 @@ from unittest import mock
 
 import tenure
 from tenure.electors.candidates import candidate
+from tenure.electors.reports.status import request_step_down
 from tenure.health.elections import check_elections
 from tenure.runtime.errors import CoordinationError
 from tenure.runtime.thread_pool import run_in_pool
 from tests.simulation.elections.checks import HEALTH_EVERY_S, Health, Judge
-from tests.simulation.elections.script import CALL_S, RESTART_S, Condition, Restart, Script
+from tests.simulation.elections.script import CALL_S, NAME, RESTART_S, TERMINATION_S, Condition, Restart, Script
 from tests.simulation.elections.threads import Threads, simulated_threads
 from tests.simulation.elections.worker import Entry, Worker
 from tests.simulation.jobs.backends import Network, SimulatedNode, SimulatedStore
@@ -24,9 +25,6 @@ from tests.simulation.jobs.processes import Process, Timeline
 from tests.simulation.violation import raise_violations
 
 log = logging.getLogger("simulation")
-
-# A worker that is still closing after this long is killed, as in Kubernetes.
-TERMINATION_S = 30.0
 
 
 class SimulatedWorker(Worker):
@@ -192,6 +190,8 @@ class World(Machines):
         for began, ended in self.script.backend_outages:
             self.timeline.at(began, self._server.crash, ended - began)
         process, coordinator = self.connect("observer")
+        for at in self.script.step_downs:
+            process.spawn(self._step_down(coordinator, at))
         with simulated_threads(self.threads) if self.script.is_blocking else contextlib.nullcontext():
             try:
                 self.complete(process.spawn(self._watch(coordinator)))
@@ -214,6 +214,12 @@ class World(Machines):
     def _restart(self, restart: Restart) -> None:
         for worker in [each for each in self.workers if each.replica == restart.replica][: restart.workers]:
             worker.restart()
+
+    async def _step_down(self, coordinator: tenure.aio.Coordinator, at: float) -> None:
+        await asyncio.sleep(at)
+        # There may be no leader or no standby at the moment.
+        with contextlib.suppress(CoordinationError):
+            await request_step_down(coordinator, NAME, slot=0)
 
     async def _watch(self, coordinator: tenure.aio.Coordinator) -> None:
         while not self.judge.is_over(self.timeline.now):
