@@ -177,17 +177,22 @@ class Judge:
             recently = now - self._unnoticed_s - self._attempt_s
             recent = [each for replica in self._replicas for each in self._conditions(replica, recently, now)]
             since = now - self._gap_s - sum(map(self._delay_s, recent))
-            if since < 0 or self._is_backend_down(since, now) or self._is_recycled_too_often(since, now):
+            if since < 0 or self._is_backend_down(since, now) or self._is_interrupted_twice(since, now):
                 continue
             if able := [replica for replica in self._replicas if self._is_able(replica, since, now)]:
                 self._counts["checks that work is done"] += 1
                 for name in self._undone(able, since, now):
                     yield f"a healthy replica could do {name}, but nobody did from {since:.0f} to {now} s"
 
-    def _is_recycled_too_often(self, since: float, until: float) -> bool:
-        """Return whether a replica with long passes was restarted twice. ``_unnoticed`` checks that this is reported."""
-        restarts = Counter(each.replica for each in self.script.restarts if since - TERMINATION_S <= each.at <= until)
-        return self.script.has_steps and max(restarts.values(), default=0) > 1
+    def _is_interrupted_twice(self, since: float, until: float) -> bool:
+        """Return whether long passes met two handovers in a period. ``_unnoticed`` expects an alarm then."""
+        script = self.script
+        restarts = Counter(each.replica for each in script.restarts if since - TERMINATION_S <= each.at <= until)
+        handovers = max(restarts.values(), default=0) + sum(since <= at <= until for at in script.step_downs)
+        if script.kind in ("ranked", "group"):
+            # The preferred replica takes the work back.
+            handovers *= 2
+        return script.has_steps and handovers > 1
 
     def _delay_s(self, condition: Condition) -> float:
         """Return for how long a replica in this condition may hold up the work, however many workers it has."""
@@ -312,7 +317,7 @@ class Judge:
                 continue
             done_at -= script.pause_s
             calls = sum(each.slot == slot and not each.done for each in self._between(done_at + CALL_S / 2, now))
-            is_interrupted_twice = calls > 2 and self._is_recycled_too_often(done_at, now)
+            is_interrupted_twice = calls > 2 and self._is_interrupted_twice(done_at, now)
             if is_interrupted_twice or self._has_too_few_workers(done_at, now):
                 self._counts["alarms that are allowed because the work is late"] += 1
                 return True
