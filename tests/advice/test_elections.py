@@ -33,6 +33,12 @@ def test_leader_is_no_longer_needed(
     operator.sees("no problems")
 
 
+def test_leader_is_overdue(shop: tenure.Coordinator, operator: Operator, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tenure.electors.reports.status.overdue_at", lambda *args: 1.0)
+    with leading(shop, lambda: None):
+        assert shop.node_id in operator.follow("elections._overdue_advice: leases --history", operator.sees("overdue"))
+
+
 def test_leader_keeps_changing(shop: tenure.Coordinator, operator: Operator, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tenure.health.elections.CHANGES", 2)
     terms: queue.Queue[tenure.Lease] = queue.Queue()

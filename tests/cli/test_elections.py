@@ -12,7 +12,8 @@ from pathlib import Path
 import pytest
 
 import tenure
-from tenure.cli.elections import _details
+from tenure.cli.elections import _details, _table
+from tenure.cli.output import moment
 from tenure.strategic import RankedStrategy
 from tenure.testing import NodeGroup, eventually
 from tests.cli.support_cli import environ, is_one_line
@@ -45,7 +46,7 @@ def test_elections_are_listed_and_a_leader_steps_down(tenure_group: NodeGroup, t
             second.start()
             eventually(lambda: [each for each in elections(coordinator).values() if "web-2" in each.standbys], WITHIN_S)
             rows = [line.split() for line in run("elections").stdout.splitlines()]
-            assert ["listed", "latch", "led", "web-1", "web-2", "-"] in rows
+            assert ["listed", "latch", "led", "web-1", "web-2", "-", "-"] in rows
             assert f"reason          {elections(coordinator)['listed'].choice}\n" in run("elections", "list").stdout
             assert "web-1 stepped down; web-2 now leads listed" in run("step-down", "listed", "--for", "600").stdout
             assert not first.is_leader
@@ -149,3 +150,13 @@ def test_killed_processes_are_reported_in_real_time(tenure_group: NodeGroup) -> 
                 eventually(lambda: not kinds("crashing"), 60)
             finally:
                 steady.kill()
+
+
+@pytest.mark.shows("Q5")
+def test_last_success_is_shown_for_each_slot(fleet: Fleet) -> None:
+    with tenure.leader(fleet.process("web-1"), "poller", pause=3600, max_leaders=2)(lambda: None):
+        fleet.until(lambda: any(each.slots[0].last_success for each in elections(fleet.observer).values()))
+        election = elections(fleet.observer)["poller"]
+    assert f"last success    {moment(election.slots[0].last_success)} (slot 0)\n" in _details(election)
+    assert "last success    none (slot 1)\n" in _details(election)
+    assert _table([election]).splitlines()[1].split()[-2:] == ["none", "-"]

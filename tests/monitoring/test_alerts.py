@@ -86,7 +86,7 @@ def test_rules_and_dashboard_use_metrics_that_exist() -> None:
     of_jobs = set(re.findall(r"# TYPE tenure_(\w+)", gauges([])))
     of_workers = {*(f"{name}_total" for name in COUNTERS), *HISTOGRAMS}
     assert of_jobs == set(re.findall(r"^\| `tenure_(jobs?_\w+)", read("docs/monitoring.md"), re.MULTILINE)) - of_workers
-    served |= {*of_jobs, "problems", "health_checked"}
+    served |= {*of_jobs, "problems", "health_checked", "leader_last_success_timestamp_seconds"}
     rules = re.findall(r"expr:.*|^ {10}\S.*", read(RULES) + read(PROBLEM_RULES), re.MULTILINE)
     used = set(re.findall(r"(?<!:)\btenure_(\w+)", "\n".join([*rules, *EXPRESSIONS])))
     assert len(used) > 10

@@ -14,7 +14,7 @@ import pytest
 import tenure
 from tenure.cluster.platform import machine
 from tenure.electors.leadership.leader import LeaderService
-from tenure.electors.reports import reporter
+from tenure.electors.reports import progress, records, reporter
 from tenure.electors.reports.status import request_step_down
 from tenure.health import backend
 from tenure.recipes import MigrationGate, Supervisor
@@ -32,6 +32,7 @@ from tests.web.support_browser import WITHIN_S, Browser
 __all__ = ["fleet"]
 
 pytest.importorskip("starlette")
+httpx = pytest.importorskip("httpx")
 
 HOSTILE = "<img src=x onerror=alert(1)>\"'&" + "w" * 90
 
@@ -334,3 +335,25 @@ def test_hung_work_and_a_replica_that_stands_aside_are_shown(browser: Browser, s
     browser.press("price-feed")
     browser.sees("main", "web-1:7 reports: The work for 'price-feed' makes no progress", "Standing aside web-2:7")
     browser.screenshots("hung")
+
+
+@pytest.mark.shows("Q5")
+def test_empty_slot_is_shown_with_its_last_success(
+    browser: Browser, stack: ExitStack, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(progress, "NO_WORKER_S", 0.0)
+    monkeypatch.setattr(records, "HEARTBEAT_S", 1.0)
+    coordinator = stack.enter_context(tenure.local())
+    stack.enter_context(tenure.leader(coordinator, "outbox", pause=1)(lambda: None))
+    stack.enter_context(tenure.leader(coordinator, "poller", pause=1, late_after=5, max_leaders=2)(lambda: None))
+    url = stack.enter_context(serving(coordinator))
+    browser.open(url, VIEWER)
+    browser.sees(row("outbox"), "Led", "last success")
+    browser.sees(row("poller"), "Overdue", "no success yet")
+    browser.screenshots("last-success")
+    browser.press("poller")
+    browser.sees("main", "has never succeeded in slot 1", "Start more processes")
+    browser.sees("#leaders", "1 of 2", "Slot 0", "last success", "Nobody Slot 1 · no success yet")
+    browser.screenshots("empty-slot")
+    metrics = httpx.get(f"{url}/metrics", auth=VIEWER, timeout=WITHIN_S).text
+    assert re.findall(r'tenure_leader_last_success_timestamp_seconds{name="(\w+)"} 1\d{9}', metrics) == ["outbox"]

@@ -105,7 +105,7 @@ def _table(elections: Sequence[ElectionStatus]) -> str:
             _state(each),
             _some(list(dict.fromkeys(leader.node_id for leader in each.leaders))),
             _some(each.standbys),
-            _last_success(each.last_success) if each.slots else "",
+            _last_success(each.last_success) if each.slots else None,
             each.last_error and _error_summary(each.last_error)[:ERROR_COLUMNS],
         )
         for each in elections

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -10,6 +11,7 @@ import pytest
 import tenure
 from tenure.types import AsyncLeaderService, LeaderService
 from tests.support import eventually
+from tests.support.pyright import rejected_lines
 
 pytestmark = [pytest.mark.quick, pytest.mark.shows("Q11")]
 
@@ -78,3 +80,24 @@ def test_asyncio_leader_that_is_started_without_an_event_loop_says_so(tenure_loc
     with pytest.raises(tenure.UsageError, match="needs a running event loop"):
         leader.start()
     assert not leader.started
+
+
+TYPED = """
+import threading
+import tenure
+from tenure.integrations import django
+from tenure.types import LeaderService
+
+@django.leader("poller", pause=5)
+def poll() -> int: return 1
+
+count: int = poll.function() + poll()
+poll.function("surplus")
+service: LeaderService = tenure.leader(tenure.local(), "poller", pause=5)(poll)
+with service as entered: print(entered.is_leader)
+"""
+
+
+@pytest.mark.full
+def test_type_checker_knows_the_results_of_leader(tmp_path: Path) -> None:
+    assert rejected_lines(TYPED, tmp_path) == {11}
