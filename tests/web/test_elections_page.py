@@ -349,7 +349,7 @@ def test_empty_slot_is_shown_with_its_last_success(
     url = stack.enter_context(serving(coordinator))
     browser.open(url, VIEWER)
     browser.sees(row("outbox"), "Led", "last success")
-    browser.sees(row("poller"), "Overdue", "no success yet")
+    browser.sees(row("poller"), "Overdue", "a slot has no success")
     browser.screenshots("last-success")
     browser.press("poller")
     browser.sees("main", "has never succeeded in slot 1", "Start more processes")
