@@ -159,4 +159,4 @@ def test_last_success_is_shown_for_each_slot(fleet: Fleet) -> None:
         election = elections(fleet.observer)["poller"]
     assert f"last success    {moment(election.slots[0].last_success)} (slot 0)\n" in _details(election)
     assert "last success    none (slot 1)\n" in _details(election)
-    assert _table([election]).splitlines()[1].split()[-2:] == ["none", "-"]
+    assert "none in slot 1" in _table([election])

@@ -105,7 +105,7 @@ def _table(elections: Sequence[ElectionStatus]) -> str:
             _state(each),
             _some(list(dict.fromkeys(leader.node_id for leader in each.leaders))),
             _some(each.standbys),
-            _last_success(each.last_success) if each.slots else None,
+            _worst_success(each),
             each.last_error and _error_summary(each.last_error)[:ERROR_COLUMNS],
         )
         for each in elections
@@ -120,6 +120,13 @@ def _state(election: ElectionStatus) -> str:
 
 def _last_success(at: datetime | None) -> str:
     return "none" if at is None else moment(at)
+
+
+def _worst_success(election: ElectionStatus) -> str | None:
+    lacking = [each.slot for each in election.slots if each.last_success is None]
+    if 0 < len(lacking) < len(election.slots):
+        return f"none in slot {lacking[0]}"
+    return _last_success(election.last_success) if election.slots else None
 
 
 def _some(nodes: Sequence[str]) -> str:

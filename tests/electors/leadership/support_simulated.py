@@ -46,6 +46,9 @@ class Service(Machines):
     def problems(self) -> list[str]:
         return [each.kind for each in self.do(check_elections(self.coordinator))]
 
+    def stop_backend(self, for_s: float) -> None:
+        self._server.crash(for_s)
+
     def lose_all_writes(self) -> None:
         assert isinstance(self._server, SimulatedStore)
         self._server.lose_writes(self.timeline.now, down_s=1)

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure.electors.leadership.calls import CallRules, Listens, stop_times
+from tenure.electors.leadership.calls import REFUSED_HEARTBEATS_MAX, CallRules, Listens, stop_times
 from tenure.electors.reports.status import forget_election, request_step_down
 from tests.electors.leadership.support import NAME, ranked
 from tests.electors.leadership.support_simulated import (
@@ -203,6 +203,41 @@ def test_endless_coroutine_stops_at_its_next_heartbeat_or_is_cancelled(
     first.close()
     service.wait(15)
     assert (endings, round(second.times[0] - first.times[0])) == ([ended_by], handover_s)
+
+
+@pytest.mark.shows("Q3")
+@BOTH_TOOLS
+def test_handover_also_ends_a_gathered_loop_that_sends_no_heartbeats(service: Service, tool: str) -> None:
+    flushes = []
+
+    async def flush() -> None:
+        while True:
+            await asyncio.sleep(1)
+            flushes.append(service.timeline.now)
+
+    first = Replica(service, lambda: asyncio.gather(consume(), flush()), tool, pause=None)
+    service.wait(5)
+    first.close()
+    second = Replica(service, consume, tool, pause=None)
+    service.wait(20)
+    assert flushes[-1] <= second.times[0]
+
+
+def test_loop_that_catches_the_error_of_each_heartbeat_cannot_block_its_event_loop(service: Service) -> None:
+    errors: list[Exception] = []
+
+    async def work() -> None:
+        while len(errors) < 1000:
+            try:
+                tenure.heartbeat()
+                await asyncio.sleep(1)
+            except Exception as error:
+                errors.append(error)
+
+    Replica(service, work).close()
+    second = Replica(service, consume)
+    service.wait(2)
+    assert (len(errors), second.runner.is_leader) == (REFUSED_HEARTBEATS_MAX, True)
 
 
 @pytest.mark.shows("Q4")

@@ -153,6 +153,23 @@ def test_successes_that_a_store_has_lost_are_not_missed() -> None:
         service.close()
 
 
+def test_count_starts_again_after_an_outage_of_the_backend(service: Service) -> None:
+    Replica(service, succeed, pause=5, late_after=120).close()
+    Replica(service, lambda: consume(60), pause=5, late_after=120)
+    service.wait(100)
+    service.stop_backend(for_s=300)
+    service.wait(320)
+    assert problems_during(service, 100) == {""}
+
+
+def test_one_process_that_keeps_freezing_does_not_hide_an_empty_slot(service: Service) -> None:
+    frozen, _ = (Replica(service, succeed, pause=5, late_after=120, max_leaders=3) for _ in range(2))
+    for _ in range(3):
+        frozen.process.freeze(40)
+        service.wait(60)
+    assert service.problems() == ["overdue"]
+
+
 FAULTS: dict[str, Callable[[], Awaitable[object]]] = {
     "raises": fail,
     "raises slowly": lambda: asyncio.wait_for(hang(), 20),

@@ -17,7 +17,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
 from types import FrameType
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, NoReturn
 
 from tenure.core import arguments
 from tenure.core.api.lease import AsyncLease
@@ -37,6 +37,9 @@ LATE_AFTER_S: Final = 600.0
 CHECK_EVERY_S: Final = 1.0
 # How long a call gets to return, or to send a heartbeat, at a planned handover. See ``stop_times``.
 STOP_AFTER_S: Final = 10.0
+# A loop that catches the error of its heartbeat may never reach an ``await`` again, where it could be cancelled. So
+# after this many, a task's heartbeat raises CancelledError.
+REFUSED_HEARTBEATS_MAX: Final = 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,6 +173,8 @@ class WatchedCall:
         self._clock = lease._state.owner.clock
         self._is_judged = not rules.is_endless
         self._stop_timer: asyncio.TimerHandle | None = None
+        self._cancel: Callable[[], object] | None = None
+        self._refused_heartbeats = 0
         self.began_at = self.heartbeat_at = self._alive_until = self._clock()
         if rules.late_after_s < math.inf:
             _running.get().add(self)
@@ -177,9 +182,15 @@ class WatchedCall:
     # Progress and success.
 
     def heartbeat(self) -> None:
-        if self.stopping is not Stopping.NOT_YET:
-            self.stopping = Stopping.STOPPED
-            raise NotLeaderError(f"the lease {self.lease.name!r} is being handed over", "let this error end the call")
+        try:
+            context.assert_leader(self.lease.name)
+            if self.stopping is not Stopping.NOT_YET:
+                self._stop_here()
+        except NotLeaderError as error:
+            self._refused_heartbeats += 1
+            if self._refused_heartbeats > REFUSED_HEARTBEATS_MAX and _current_task() is not None:
+                raise asyncio.CancelledError from error
+            raise
         self.heartbeat_at = self._clock()
         self._first_heartbeat_at = min(self._first_heartbeat_at, self.heartbeat_at)
         self._is_judged = True
@@ -294,6 +305,7 @@ class WatchedCall:
 
     def ask_to_stop(self, cancel: Callable[[], object], *, is_closing: bool) -> None:
         """Stop the call for a planned handover, as ``stop_times`` says."""
+        self._cancel = cancel
         now = self._clock()
         times = partial(
             stop_times, self.rules, self.listens, is_closing=is_closing, asked_at=now, began_at=self.began_at
@@ -312,6 +324,15 @@ class WatchedCall:
             self._stop_in(raise_at - now, stop_at_heartbeat)
         else:
             self._stop_in(cancel_at - now, cancel)
+
+    def _stop_here(self) -> NoReturn:
+        self.stopping = Stopping.STOPPED
+        task = _current_task()
+        is_child_task = task is not None and task.get_loop() is self._loop and task is not self._task()
+        if self.rules.is_endless and is_child_task and self._cancel is not None:
+            # A ``TaskGroup`` would cancel the other loops now, but ``gather`` would leave them running for good.
+            self._cancel()
+        raise NotLeaderError(f"the lease {self.lease.name!r} is being handed over", "let this error end the call")
 
     def _stop_in(self, delay_s: float, step: Callable[[], object]) -> None:
         if self._stop_timer is not None:
@@ -339,6 +360,14 @@ class WatchedCall:
             self._stop_timer.cancel()
         # A success that the watchdog has just found must not be reported after the failure.
         self._on_success = None
+        self._cancel = None
+
+
+def _current_task() -> asyncio.Task[object] | None:
+    try:
+        return asyncio.current_task()
+    except RuntimeError:
+        return None
 
 
 current_call: Final[ContextVar[WatchedCall | None]] = ContextVar("tenure_watched_call", default=None)
@@ -363,7 +392,6 @@ def heartbeat() -> None:
     """
     call = current_call.get()
     if call is not None:
-        context.assert_leader(call.lease.name)
         call.heartbeat()
         return
     if (job_call := jobs.current_call.get()) is not None:
