@@ -240,7 +240,7 @@ class Judge:
     # The health check tells the truth.
 
     def _unnoticed(self) -> Iterator[str]:
-        """Each slot of a leader succeeds in time or is reported. Nothing excuses it."""
+        """Each slot of a leader succeeds in time or is reported. An outage of the backend restarts that time."""
         script = self.script
         if script.kind == "supervisor":
             return
@@ -252,7 +252,7 @@ class Judge:
         for now, problems in self.health:
             if now >= allowed_s and self._idle_slots(now - allowed_s, now + RESUMING_S):
                 self._counts["checks that a slot without a success is reported"] += 1
-                if not problems and not self._is_backend_down(now, now):
+                if not problems and not self._is_backend_down(now - allowed_s, now):
                     yield f"health is green at {now:.0f} s, although a slot has not succeeded for {allowed_s:.0f} s"
 
     def _noticed_late(self) -> Iterator[str]:
