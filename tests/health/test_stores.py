@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
 import tenure
-from tenure.core.limits import ELECTION_RECORDS
+from tenure.core.limits import ELECTION_RECORDS, FIRST_PAGE, JOB_REGISTRATIONS, SCHEDULER_RECORDS
 from tenure.stores.rules.grace import Grace
 from tenure.stores.rules.requests import Rule
 from tests.cli.support_cli import run
@@ -111,3 +112,58 @@ def test_a_grace_period_is_a_countdown_and_a_full_store_is_a_problem(tmp_path: P
         await_problems(coordinator, ("redis", "storage_nearly_full"))
         server.execute("DEL", *range(number))
         await_problems(coordinator)
+
+
+@contextlib.contextmanager
+def ticking(coordinator: tenure.Coordinator, kind: str, tick: Callable[[], object]) -> Iterator[None]:
+    """Call ``tick`` several times a second."""
+    if kind == "scheduled":
+        with tenure.scheduled(coordinator, "tick", every=0.2)(lambda due: tick()):
+            yield
+        return
+    pytest.importorskip("apscheduler")
+    from tenure.integrations.apscheduler import BackgroundScheduler
+
+    scheduler = BackgroundScheduler(coordinator=coordinator)
+    scheduler.add_job(tick, "interval", seconds=0.2, id="tick", misfire_grace_time=60)
+    scheduler.start()
+    try:
+        yield
+    finally:
+        scheduler.shutdown()
+
+
+@pytest.mark.shows("Q9")
+@pytest.mark.parametrize("kind", ["scheduled", "apscheduler"])
+def test_schedules_need_no_answer_unless_a_pause_was_lost(
+    kind: str, await_look: Callable[[tenure.Coordinator], None], caplog: pytest.LogCaptureFixture
+) -> None:
+    def restart_empty() -> None:
+        for _ in range(3):
+            await_look(coordinator)
+        before = decided_losses(coordinator)
+        server.stop()
+        server.start()
+        eventually(lambda: decided_losses(coordinator) not in (before, ()), WITHIN_S)
+        ticks.clear()
+        eventually(
+            lambda: ticks and list(coordinator.records.list(JOB_REGISTRATIONS)), WITHIN_S, "the schedule continues"
+        )
+
+    ticks: list[None] = []
+    with (
+        Redis().running() as server,
+        tenure.connect(f"{server.url}?grace=1", timeout=30) as coordinator,
+        ticking(coordinator, kind, lambda: ticks.append(None)),
+    ):
+        eventually(lambda: ticks and list(coordinator.records.list(JOB_REGISTRATIONS)), WITHIN_S)
+        for number in range(FIRST_PAGE):
+            coordinator.records.put(f"{SCHEDULER_RECORDS}other/{number}", b"")
+        restart_empty()
+        await_problems(coordinator)
+        coordinator.jobs.pause("tick")
+        await_problems(coordinator)
+        restart_empty()
+        (problem,) = await_problems(coordinator, ("redis", "incident"))
+    assert "pauses or your own records may be missing" in problem.message
+    assert "is held" not in problem.message + caplog.text

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 import tenure
+from tenure.core.limits import SCHEDULER_RECORDS
 from tests.cli.support_cli import environ
 from tests.docs.markdown import examples
 from tests.integrations.support import lose_a_reply, run_documented_example
@@ -361,7 +362,7 @@ def test_claimed_but_undispatched_run_goes_to_next_leader(monkeypatch: pytest.Mo
             next_run_time=first.get_job("once").trigger.run_date,
         )
         first.start()
-        eventually(lambda: list(coordinator.records.list("apscheduler/")), 10.0, "the run is recorded")
+        eventually(lambda: list(coordinator.records.list(SCHEDULER_RECORDS)), 10.0, "the run is recorded")
         first.shutdown()
         second.start()
         eventually(lambda: not second.get_jobs(), 10.0, "no jobs remain")
@@ -389,12 +390,12 @@ def test_record_of_a_removed_job_is_deleted(tmp_path: Path, monkeypatch: pytest.
         for store in ("default", "shared"):
             scheduler.add_job("os:getpid", "interval", seconds=0.05, id="job", jobstore=store)
         scheduler.start()
-        eventually(lambda: len(list(coordinator.records.list("apscheduler/"))) == 2, 10.0, "both jobs have run")
+        eventually(lambda: len(list(coordinator.records.list(SCHEDULER_RECORDS))) == 2, 10.0, "both jobs have run")
         scheduler.remove_all_jobs()
         monkeypatch.setattr(apscheduler, "SWEEP_S", 0.1)
         # The in-memory job's record must stay, because other processes may still have their own copy of that job.
         eventually(
-            lambda: len(list(coordinator.records.list("apscheduler/"))) == 1,
+            lambda: len(list(coordinator.records.list(SCHEDULER_RECORDS))) == 1,
             10.0,
             "the record of the shared job is gone",
         )

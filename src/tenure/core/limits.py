@@ -42,19 +42,18 @@ FULL_THRESHOLD: Final = 0.7
 
 # The prefix of the records in which processes publish their elections.
 ELECTION_RECORDS: Final = "tenure.election/"
+# The prefix of the records in which Celery beat and APScheduler note what they have dispatched.
+SCHEDULER_RECORDS: Final = "tenure.scheduler/"
+# The prefix of the operators' commands for each job, such as pauses.
+JOB_CONTROLS: Final = "job/control/"
 # The record with the answers to incidents.
-INCIDENT_RECORD: Final = "job/control/.incidents"
+INCIDENT_RECORD: Final = f"{JOB_CONTROLS}.incidents"
 # The record that lists the restores and recoveries of a Raft group.
 RESTORES_RECORD: Final = "tenure/restores"
 # The prefix of the leases that the candidates of strategic elections hold.
 CANDIDATE_LEASES: Final = "tenure.candidate/"
 # The longest time for which a leader that steps down can be asked to stay out of the election.
 ASIDE_MAX_S: Final = 24 * 3600
-
-
-def is_application_data(key: str) -> bool:
-    """Return whether somebody would miss this record. Even an application that has only leaders has some others."""
-    return not key.startswith(ELECTION_RECORDS) and key not in (INCIDENT_RECORD, RESTORES_RECORD)
 
 
 def is_listed(name: str, prefix: bytes = b"") -> bool:

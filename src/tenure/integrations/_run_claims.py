@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from tenure.core.api.lease import Lease
 from tenure.core.api.records import Records
+from tenure.core.limits import SCHEDULER_RECORDS
 from tenure.runtime.errors import CoordinationError
 
 # The timeout for reading or writing one record. It is short because APScheduler's job stores are locked meanwhile.
@@ -41,8 +42,8 @@ class RunClaims:
 
     def __init__(self, records: Records, name: str) -> None:
         self._records = records
-        self._name = name
-        self._shared = f"{name}/stored/"
+        self._prefix = f"{SCHEDULER_RECORDS}{name}/"
+        self._shared = f"{self._prefix}stored/"
         # Claims that may have been written but whose runs have not been dispatched, by record key.
         self._unused: dict[str, DueClaim] = {}
         self._writing = threading.Lock()
@@ -134,7 +135,7 @@ class RunClaims:
             self._records.put(key, value, lease=lease, timeout=TIMEOUT_S)
 
     def _key(self, store: str, job_id: str, *, shared: bool) -> str:
-        return (self._shared if shared else f"{self._name}/") + sha256(f"{store}/{job_id}".encode()).hexdigest()[:32]
+        return (self._shared if shared else self._prefix) + sha256(f"{store}/{job_id}".encode()).hexdigest()[:32]
 
 
 def copy_of(job: Any) -> Any:

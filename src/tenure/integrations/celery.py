@@ -17,7 +17,7 @@ from typing import Any, Final
 from tenure._coordinator import Coordinator
 from tenure.core.api.lease import Lease
 from tenure.core.api.records import Records
-from tenure.core.limits import RENEWED_LEASE_S
+from tenure.core.limits import RENEWED_LEASE_S, SCHEDULER_RECORDS
 from tenure.electors.leadership.latch import LeaderLatch
 from tenure.integrations._environment import checked, connect_as_configured
 from tenure.integrations._inside_django import django_settings
@@ -171,7 +171,7 @@ class Scheduler(beat.Scheduler):
 
     def _load(self, lease: Lease) -> None:
         """Load the schedule's state from the records, to resume where the previous leader stopped."""
-        prefix = f"{self._name}/"
+        prefix = f"{SCHEDULER_RECORDS}{self._name}/"
         stored = {}
         for key, record in self._records.list(prefix):
             if re.fullmatch("[0-9a-f]{32}", key.removeprefix(prefix)):
@@ -282,7 +282,7 @@ class Scheduler(beat.Scheduler):
         return self._coordinator.records
 
     def _key(self, entry: Any) -> str:
-        return f"{self._name}/{sha256(entry.name.encode()).hexdigest()[:32]}"
+        return f"{SCHEDULER_RECORDS}{self._name}/{sha256(entry.name.encode()).hexdigest()[:32]}"
 
     def close(self) -> None:
         if self._ticking:

@@ -266,7 +266,8 @@ class JobDispatcher:
         # cached copy.
         worker.controls_age_s = 3 * poll_s if notified else poll_s
         await self.storage.refresh_controls((1.5 if notified else 0.9) * poll_s)
-        self.storage.log_new_incident()
+        if any(served.job.has_incident for served in self._served):
+            self.storage.log_new_incident()
 
     def _update_jobs(self, registered: Sequence[ServedJob]) -> None:
         for served in list(self._served):

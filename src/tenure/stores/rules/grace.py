@@ -13,11 +13,10 @@ from collections.abc import Callable
 from typing import Final, Literal
 
 from tenure.core.backend import Loss
-from tenure.core.limits import is_application_data
-from tenure.runtime.errors import UsageError
+from tenure.runtime.errors import ProtocolError, UsageError
 from tenure.runtime.text import program
 from tenure.stores.rules import losses
-from tenure.stores.rules.bodies import Cause, RootBody, decode
+from tenure.stores.rules.bodies import Cause, RecordBody, RootBody, decode
 from tenure.stores.rules.documents import ROOT, Changed, Documents, Draft, refused
 from tenure.stores.rules.evidence import Evidence
 from tenure.stores.rules.requests import DescribeEpoch, Rule, Turn
@@ -61,6 +60,9 @@ class Grace:
         self.cleared: str | None = None
         # When this process last found no record of the application.
         self._without_records_at = float("-inf")
+        # Where the next look for records continues, and whether the looks have covered all of them once.
+        self._look_cursor: object | None = None
+        self._has_looked_at_all = False
         self._durability = durability
         self._recorded_durability: Durability | None = None
         # The known data losses, and the value of ``Documents.epoch_changes`` at which that list was complete.
@@ -145,17 +147,25 @@ class Grace:
             yield from self._record_epoch(skip=False)
 
     def look_for_records(self) -> Rule[None]:
-        """Find out whether the application has records, because their writer may be gone when they are lost."""
+        """Find out whether the application has records, because their writer may be gone when they are lost.
+
+        Each call reads one page, because schedules can have many records of their own.
+        """
         documents = self._documents
         epoch = self.cleared
         if not epoch or epoch != documents.epoch or documents.records.has_seen_data:
             return
-        found, more = yield from documents.scan(RECORDS, None)
-        # Reading several pages each time would cost too much, so assume that they have records.
-        if more is not None or any(is_application_data(key.removeprefix(RECORDS)) for key in found):
-            documents.records.has_seen_data = True
-        elif epoch == documents.epoch:
-            self._without_records_at = documents.clock()
+        cursor, self._look_cursor = self._look_cursor, None
+        found, self._look_cursor = yield from documents.scan(RECORDS, cursor)
+        for key, seen in found.items():
+            try:
+                documents.records.notice(key, decode(RecordBody, key, seen.value))
+            except ProtocolError:
+                documents.records.has_seen_data = True
+        if epoch == documents.epoch:
+            self._has_looked_at_all |= self._look_cursor is None
+            if self._has_looked_at_all:
+                self._without_records_at = documents.clock()
 
     def _must_record(self, durability: Durability) -> bool:
         """Return whether to write ``durability`` to the root document.

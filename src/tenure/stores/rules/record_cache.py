@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import base64
 from collections import OrderedDict
 from typing import Final, NamedTuple
 
-from tenure.core.limits import is_application_data
+from tenure.core.bookkeeping import is_application_data
 from tenure.stores.rules.bodies import RecordBody
 from tenure.stores.store import RECORDS, Seen
 
@@ -39,10 +40,14 @@ class RecordCache:
         self._bytes = 0
         self.has_seen_data = False
 
+    def notice(self, key: str, body: RecordBody) -> None:
+        """Update ``has_seen_data`` for a record that the store returned."""
+        if not self.has_seen_data and body.value is not None:
+            self.has_seen_data = is_application_data(key.removeprefix(RECORDS), base64.b64decode(body.value))
+
     def remember(self, key: str, seen: Seen, body: RecordBody) -> None:
         """Cache a record that the store returned. ``body`` must not be modified afterwards."""
-        if not self.has_seen_data and body.value is not None:
-            self.has_seen_data = is_application_data(key.removeprefix(RECORDS))
+        self.notice(key, body)
         earlier = self.take(key)
         if not self._enabled or seen.value is None or body.name:
             return
