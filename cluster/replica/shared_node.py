@@ -74,7 +74,9 @@ class SharedNode:
         runner: runs the node, while this process holds the lock.
     """
 
-    def __init__(self, io: IoThread[RealEnv], config: NodeConfig, node_id: str | None, drain_s: float) -> None:
+    def __init__(
+        self, io: IoThread[RealEnv], config: NodeConfig, node_id: str | None, drain_s: float, call_timeout_s: float
+    ) -> None:
         env = self._env = io.env
         self._config = config
         self.timeout_s = drain_s
@@ -96,7 +98,7 @@ class SharedNode:
                 opened.enter_context(marking_children(directory))
             else:
                 logger.info("shared_node.client_only node=%s ancestor=%d", config.address, ancestor)
-            self.client = ReplicaBackend(self, config, node_id, io)
+            self.client = ReplicaBackend(self, config, node_id, call_timeout_s, io)
             self._opened = opened.pop_all()
         self._running = env.spawn(self._run(), "tenure-shared-node")
 
@@ -203,7 +205,9 @@ class SharedNode:
         self.runner = runner
         self._failure = None
         delay = DelayMeter(self._env)
-        logger.info("shared_node.started node=%s pid=%d", self._config.address, process_id())
+        is_takeover = self._settled.done()
+        log = logger.info if is_takeover else logger.debug
+        log("shared_node.started node=%s pid=%d", self._config.address, process_id())
         self._settle()
         try:
             while runner.failure is None:
@@ -340,9 +344,12 @@ class SharedConnector(TcpConnector):
 class ReplicaBackend(RaftBackend):
     """The client in a process of a replica."""
 
-    def __init__(self, shared: SharedNode, config: NodeConfig, node_id: str | None, io: IoThread[RealEnv]) -> None:
+    def __init__(
+        self, shared: SharedNode, config: NodeConfig, node_id: str | None, timeout_s: float, io: IoThread[RealEnv]
+    ) -> None:
         super().__init__(
             SharedConnector(shared, config),
+            timeout=timeout_s,
             node_id=node_id,
             io=io,
             at_close=shared.close,
@@ -355,14 +362,16 @@ class ReplicaBackend(RaftBackend):
         return self.request(operations.LEADER_READY, min(timeout_s, operations.ELECTION_WAIT_S))
 
 
-def open_shared(config: NodeConfig, node_id: str | None, drain_s: float, ready_timeout_s: float) -> RaftBackend:
+def open_shared(
+    config: NodeConfig, node_id: str | None, drain_s: float, call_timeout_s: float, ready_timeout_s: float
+) -> RaftBackend:
     """Join this process to its replica, and return its client. See ``tenure.join``."""
     check_drain_timeout(config, drain_s)
     report_blocked_loop()
     io = IoThread("tenure-node", RealEnv)
 
     async def create_shared_node() -> SharedNode:
-        return SharedNode(io, config, node_id, drain_s)
+        return SharedNode(io, config, node_id, drain_s, call_timeout_s)
 
     with contextlib.ExitStack() as undo:
         undo.callback(io.stop)

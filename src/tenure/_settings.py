@@ -338,6 +338,33 @@ def check_one_backend(given: Mapping[str, Any], environ: Variables, label: Calla
     for name in map(str.lower, GROUP_KEYS):
         if values["target"] and values[name] and not _targets_own_group(values):
             raise _two_backends(sources["target"], sources[name])
+    if given.get("target") is not None:
+        _check_replaced_target(given["target"], sources["target"], CONNECT.text_in(environ))
+
+
+def _check_replaced_target(target: object, source: str, replaced: str) -> None:
+    """Keep a target in the code from winning silently over another one in ``TENURE_CONNECT``.
+
+    A SQLite file is refused, because each replica would lead. Tests and migrations have reasons for the others.
+    """
+    from tenure.stores import lookup
+
+    def places(value: object) -> set[str]:
+        if isinstance(value, (list, tuple)):
+            return set(map(str, value))
+        return set(name_list(str(value).partition("?")[0]))
+
+    # "local" and Django's "database" are not addresses, and the code may have resolved the latter.
+    if ":" not in replaced or not places(target).isdisjoint(places(replaced)):
+        return
+    if lookup.is_sqlite(target) and not lookup.is_sqlite(replaced):
+        raise UsageError(
+            f"{source} is a SQLite file, which coordinates only this machine, but {CONNECT.variable} selects another "
+            "backend",
+            f"remove {source} from the code, and set {CONNECT.variable}=sqlite:///tenure.db on your laptop",
+        )
+    hint = f"{CONNECT.variable} is ignored, because {source} selects another backend; remove one of them"
+    log.warning_once("settings.ignored hint=%s", hint)
 
 
 def _targets_own_group(values: Mapping[str, Any]) -> bool:

@@ -94,6 +94,8 @@ def test_join_accepts_a_connect_variable_that_names_its_own_group() -> None:
         ({"peers": "shop:7101"}, lambda: tenure.connect(ADDRESS), "and TENURE_PEERS are both set"),
         ({"listen": ADDRESS}, lambda: tenure.connect("local"), "and TENURE_LISTEN are both set"),
         ({"connect": STORE}, lambda: tenure.connect(discover=ADDRESS), "TENURE_CONNECT and discover="),
+        ({"connect": "postgresql://db/shop"}, lambda: tenure.connect(STORE), "only this machine"),
+        ({"connect": "shop:7101"}, lambda: connect_as_configured({"CONNECT": STORE}), "CONNECT is a SQLite file"),
         ({"namespace": "a"}, lambda: tenure.join(ADDRESS, single=True), "NAMESPACE only applies to stores"),
         ({"namespace": "a"}, lambda: tenure.connect(ADDRESS), "NAMESPACE only applies to stores"),
         ({"namespace": "a"}, lambda: tenure.connect(f"{STORE}?namespace=b"), "in only one place"),
@@ -103,6 +105,50 @@ def test_settings_must_select_one_backend(variables: dict[str, str], start: Call
     export(**variables)
     with pytest.raises(tenure.UsageError, match=message):
         start()
+
+
+@pytest.mark.shows("Q10")
+@pytest.mark.parametrize(
+    ("variable", "target", "is_ignored"),
+    [
+        ("postgresql://user:hush@db/shop", "memory:", True),
+        ("shop:7101", ADDRESS, True),
+        ("sqlite:///other.db", STORE, True),
+        (STORE, f"{STORE}?namespace=a", False),
+        (f"shop:7101,{ADDRESS}", [ADDRESS], False),
+    ],
+)
+def test_target_that_replaces_another_backend_is_logged(
+    variable: str, target: object, is_ignored: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    export(connect=variable)
+    tenure.connect(target, wait=False).close()
+    assert ("TENURE_CONNECT is ignored" in caplog.text) == is_ignored
+    assert "hush" not in caplog.text
+
+
+@pytest.mark.shows("Q10")
+@pytest.mark.parametrize("form", ["connect", "application"])
+def test_relative_path_survives_a_change_of_directory(form: str, tmp_path: Path) -> None:
+    first, second = tmp_path / "100% first?", tmp_path / "second"
+    first.mkdir()
+    second.mkdir()
+    os.chdir(first)
+    if form == "connect":
+        coordinator = tenure.connect(STORE, wait=False)
+    else:
+        coordinator = pytest.importorskip("tenure.integrations.starlette").Tenure(STORE).coordinator
+    os.chdir(second)
+    with coordinator:
+        coordinator.records.put("key", b"")
+    assert list(tmp_path.rglob("*.db")) == [first / "tenure.db"]
+
+
+@pytest.mark.shows("Q12")
+def test_join_reads_the_timeout() -> None:
+    export(timeout=17)
+    with tenure.join(f"127.0.0.1:{free_ports(1)[0]}", single=True, ephemeral=True) as coordinator:
+        assert coordinator._backend.timeout_s == 17
 
 
 @pytest.mark.shows("P12")

@@ -97,10 +97,11 @@ def join_as_configured(settings: Settings) -> Coordinator:
     return open_replica(_arguments(settings), _variables(settings), ready_timeout=0)
 
 
-def connect_as_configured(settings: Settings, role: str = "client") -> Coordinator:
+def connect_as_configured(settings: Settings, role: str = "client", directory: str = "") -> Coordinator:
     """Create a coordinator from the settings. If they embed a node, it is a client of that node's group.
 
     This does not wait for the backend to respond. If ``CONNECT`` is a function, however, that function may block.
+    The relative path of a SQLite file starts from ``directory``, or else from the current one.
 
     Raises:
         UsageError: no connection is configured, or a value is invalid.
@@ -119,7 +120,8 @@ def connect_as_configured(settings: Settings, role: str = "client") -> Coordinat
             hint = "use a synchronous function that returns the result of tenure.connect or tenure.join"
             raise UsageError(f"the connect function must return a Coordinator, got {type(opened).__name__}", hint)
         return opened
-    return open_client(**connect_arguments(_arguments(settings), _variables(settings)), role=role, wait=False)
+    arguments = connect_arguments(_arguments(settings), _variables(settings))
+    return open_client(lookup.anchored(arguments.pop("target"), directory), **arguments, role=role, wait=False)
 
 
 def check(settings: Settings) -> None:

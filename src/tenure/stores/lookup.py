@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import os
 import re
 from dataclasses import dataclass, field
 from typing import Any, Final
@@ -120,9 +121,28 @@ def is_url(target: object) -> bool:
     return isinstance(target, str) and _URL.match(target.strip()) is not None
 
 
+def is_sqlite(target: object) -> bool:
+    found = _URL.match(target.strip()) if isinstance(target, str) else None
+    return found is not None and found[1].lower() == "sqlite"
+
+
+def anchored(target: Any, directory: str = "") -> Any:
+    """Make the path of a SQLite URL absolute, starting from ``directory`` or else from the current one.
+
+    Otherwise a process that connects after a change of directory would get a database of its own. Any other target is
+    returned unchanged.
+    """
+    if not is_sqlite(target):
+        return target
+    scheme, slashes, rest = target.strip().partition(":///")
+    if unquote(rest.partition("?")[0]) in ("", ":memory:") or os.path.isabs(unquote(rest)):
+        return target
+    return f"{scheme}{slashes}{quote(os.path.join(directory or os.getcwd(), ''))}{rest}"
+
+
 def find(url: str, namespace: str | None = None) -> Target:
     """Parse a store URL, or raise ``UsageError`` if it is invalid."""
-    base, _, query = _with_encoded_password(url.strip()).partition("?")
+    base, _, query = _with_encoded_password(anchored(url).strip()).partition("?")
     scheme = base.partition(":")[0].lower()
     tenure_params: dict[str, str] = {}
     adapter_params = []
