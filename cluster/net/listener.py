@@ -69,7 +69,7 @@ async def open_listener(
         listener = await env.listen(address, factory, make_room=make_room)
     except OSError as error:
         raise _unusable(address, error) from error
-    logger.info("listener.open address=%s", listener.address)
+    logger.debug("listener.open address=%s", listener.address)
     return listener
 
 

@@ -179,7 +179,8 @@ class Replication(ReplicationFields):
         last = self._journal.last_index
         for peer in self._members.followers:
             peer.begin(last)
-        logger.info("raft.lead node=%s term=%d last_index=%d", self._runtime.node_id, engine.term, last)
+        log = logger.info if self._members.followers else logger.debug
+        log("raft.lead node=%s term=%d last_index=%d", self._runtime.node_id, engine.term, last)
         engine.lead()
         self._journal.add(FIRST_ENTRY, last + 1, engine.term)
         for peer in self._members.followers:

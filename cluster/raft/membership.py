@@ -215,7 +215,8 @@ class Membership:
         formed[self._me] = self._meta.incarnation
         self._meta.save(formed=formed, joined=True)
         members.joined = True
-        logger.info("raft.formed node=%s members=%s", self._me, ",".join(config.members))
+        log = logger.info if configured else logger.debug
+        log("raft.formed node=%s members=%s", self._me, ",".join(config.members))
         members.update()
         members.report()
         if config.single:

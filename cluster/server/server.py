@@ -193,7 +193,7 @@ class Server(ServerFields, ServerContext):
             self.batcher.submit(closing, lambda reply: None)
         self._level_raiser.check()
         self.batcher.open(epoch)
-        logger.info(
+        logger.debug(
             "epoch.open epoch=%d leases=%d cluster_time_ms=%d", epoch, self.table.lease_count, self.table.time_ms
         )
         self.connections.broadcast(replies.push(int(Push.LEADER), epoch, self.log.node_id))
@@ -220,7 +220,7 @@ class Server(ServerFields, ServerContext):
                     "because holders from before the restore may still be running",
                     wait_ms,
                 )
-            logger.info("cluster.formed cluster_id=%s next_token=%d", cluster_id.hex(), next_token)
+            logger.debug("cluster.formed cluster_id=%s next_token=%d", cluster_id.hex(), next_token)
         elif status not in _STOPPED_SERVING:
             # Without INIT, fencing tokens would start at 1 again.
             logger.error("cluster.not_formed status=%s this node will not serve requests", status)

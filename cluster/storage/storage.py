@@ -122,7 +122,7 @@ def open_storage(
         disk.close()
         raise
     journal = storage.journal
-    logger.info(
+    logger.debug(
         "storage.opened directory=%s durability=%s term=%d entries=%d first=%d snapshot=%d",
         directory, durability, storage.meta.term, len(journal), journal.getRaftCommitIndex(), storage.snapshots.index,
     )  # fmt: skip

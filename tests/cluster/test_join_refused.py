@@ -74,7 +74,7 @@ def test_adding_a_member_by_another_name(tmp_path: Path, monkeypatch: pytest.Mon
     monkeypatch.setattr(member_changes, "CONNECT_S", 3.0)
     first, second = free_ports(2)
     group, newcomer = f"127.0.0.1:{first}", f"127.0.0.1:{second}"
-    node = NodeProcess(newcomer, [newcomer, group], tmp_path)
+    node = NodeProcess(newcomer, [newcomer, group], tmp_path, ["--log-level", "debug"])
     with tenure.join(group, single=True, ephemeral=True), tenure.connect(group, role="admin") as operator:
         node.start()
         try:

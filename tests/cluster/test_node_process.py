@@ -53,7 +53,7 @@ def holder(address: str, data: Path) -> Iterator[subprocess.Popen[bytes]]:
 
 @pytest.mark.quick
 def test_child_runs_the_node_and_ends_with_the_coordinator(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level("INFO", "tenure")
+    caplog.set_level("DEBUG", "tenure")
     address = f"127.0.0.1:{free_ports(1)[0]}"
     with tenure.join(address, single=True, data_dir=str(tmp_path), secret=SECRET, node_process=True) as coordinator:
         child = node_pid(tmp_path)

@@ -39,6 +39,7 @@ def test_second_process_takes_over_with_a_higher_token(tmp_path: Path, how: sign
     with Reader(tmp_path, free_ports(9)) as reader:
         reader.save("leader.py", EXAMPLES["election"])
         first = the_one_of([reader.start("exec python leader.py")], "leader.elected")
+        assert first.printed().startswith("leader.elected")
         second = reader.start("exec python leader.py")
         the_one_of([second], "leader.standby")
         assert "leader.elected" not in second.printed()

@@ -31,6 +31,7 @@ WITHIN_S = 60.0
 WORK = """
 import asyncio, logging, os, time, tenure
 logging.basicConfig(level="INFO", format="%(levelname)s %(name)s %(message)s")
+logging.getLogger("tenure.cluster.replica.shared_node").setLevel("DEBUG")
 
 def say(text):
     os.write(1, f"{text} {os.getpid()}\\n".encode())

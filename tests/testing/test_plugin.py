@@ -100,7 +100,7 @@ def test_failure_shows_node_logs_and_leaves_no_processes(tmp_path: Path) -> None
     result = run_pytest(tmp_path, {"test_failing.py": FAILING})
     assert result.stdout.count("Raft group") == 1, result.stdout + result.stderr
     assert "(stopped)" in result.stdout
-    assert "epoch.open" in result.stdout
+    assert "raft.formed" in result.stdout
     assert not subprocess.run(["pgrep", "-f", str(tmp_path)], capture_output=True, text=True, check=False).stdout
 
 

@@ -382,9 +382,11 @@ class LeaderLink:
             logger.warning(
                 "link.leader_available address=%s after_s=%.0f", connection.address, self._env.clock() - self._led_at
             )
+        # Only a change of leader is news.
+        log = logger.info if self.epoch else logger.debug
         self.epoch = epoch
         self._search.found(connection.address, connection.node_id)
-        logger.info("link.leader address=%s epoch=%d", connection.address, epoch)
+        log("link.leader address=%s epoch=%d", connection.address, epoch)
         self._owner.link_ready()
 
     def _belongs(self, welcome: Welcome, now: float) -> bool:

@@ -210,6 +210,7 @@ def test_replica_that_returns_at_a_new_address_becomes_a_voter_again(fleet: Flee
 
 
 def test_process_that_leaves_a_sibling_behind_moves_no_vote(fleet: Fleet, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("DEBUG", "tenure.cluster.replica.shared_node")
     *voters, spare = fleet.form(4)
     first, fleet.running[voters[0]] = fleet.running[voters[0]], fleet.join(voters[0])
     assert fleet.running[voters[0]].ready()
@@ -265,6 +266,7 @@ def test_last_of_several_closing_processes_hands_the_vote_over(fleet: Fleet) -> 
 def test_closing_sibling_does_not_restart_a_node_that_was_let_go(
     fleet: Fleet, caplog: pytest.LogCaptureFixture
 ) -> None:
+    caplog.set_level("DEBUG", "tenure.cluster.replica.shared_node")
     addresses = fleet.form()
     sibling = fleet.join(addresses[0])
     shutdown = sibling._backend.shutdown
