@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import inspect
 import os
 import queue
@@ -65,8 +66,8 @@ def serve(*services: Service) -> None:
     """Start ``services``, block until SIGTERM or Ctrl-C, and then stop them all at once.
 
     Shutdown is graceful: jobs and schedules stop starting new runs, work in progress finishes, and its leases
-    are released. The previous signal handlers are restored before shutdown begins, so a second SIGTERM terminates the
-    process immediately.
+    are released. A second Ctrl-C interrupts that. A second SIGTERM does not, because ``timeout`` and other wrappers
+    send it to the process and then to its group.
 
     Args:
         services: jobs, schedules, leaders, supervisors and latches. Objects that are already running are only closed.
@@ -84,9 +85,10 @@ def serve(*services: Service) -> None:
     # SimpleQueue.put is safe to call from a signal handler, whereas Event.set takes a lock and could deadlock.
     signals: queue.SimpleQueue[None] = queue.SimpleQueue()
     group = ServiceGroup()
-    with contextlib.ExitStack() as resources:
+    request_stop = functools.partial(signals.put, None)
+    with _on_signal(signal.SIGTERM, request_stop), contextlib.ExitStack() as resources:
         try:
-            with _on_stop_signal(lambda: signals.put(None)):
+            with _on_signal(signal.SIGINT, request_stop):
                 for each in managed:
                     each.start()
                     each.add_to(group)
@@ -105,9 +107,11 @@ async def serve_async(*services: Service | AsyncService) -> None:
     loop = asyncio.get_running_loop()
     stop: asyncio.Future[None] = loop.create_future()
     group = ServiceGroup()
+    request_stop = functools.partial(loop.call_soon_threadsafe, stop.cancel)
     async with contextlib.AsyncExitStack() as resources:
+        resources.enter_context(_on_signal(signal.SIGTERM, request_stop))
         try:
-            with _on_stop_signal(lambda: loop.call_soon_threadsafe(stop.cancel)):
+            with _on_signal(signal.SIGINT, request_stop):
                 for each in managed:
                     if inspect.isawaitable(starting := each.start()):
                         await starting
@@ -163,22 +167,21 @@ class _Managed:
 
 
 @contextlib.contextmanager
-def _on_stop_signal(stop: Callable[[], object]) -> Iterator[None]:
-    """Call ``stop`` when SIGTERM or SIGINT arrives during the ``with`` block."""
+def _on_signal(number: int, stop: Callable[[], object]) -> Iterator[None]:
+    """Call ``stop`` whenever the signal arrives during the ``with`` block, unless the program ignores it."""
     if threading.current_thread() is not threading.main_thread():
         raise UsageError(
             "serve must be called from the main thread, because it handles signals",
             "on other threads, call start() and close() yourself",
         )
     process = this_process()
-    # Skip handlers that were installed from C (reported as None), because Python could not restore them.
-    previous_handlers = {
-        number: handler
-        for number in (signal.SIGTERM, signal.SIGINT)
-        if (handler := signal.getsignal(number)) not in (signal.SIG_IGN, None)
-    }
+    previous = signal.getsignal(number)
+    # Python could not restore a handler that was installed from C, which is reported as None.
+    if previous in (signal.SIG_IGN, None):
+        yield
+        return
 
-    def handle(number: int, _: object) -> None:
+    def handle(*_: object) -> None:
         if this_process() is process:
             stop()
         else:
@@ -187,18 +190,15 @@ def _on_stop_signal(stop: Callable[[], object]) -> Iterator[None]:
             signal.raise_signal(number)
 
     def restore() -> None:
-        for number, handler in previous_handlers.items():
-            if signal.getsignal(number) is handle:
-                signal.signal(number, handler)
+        if signal.getsignal(number) is handle:
+            signal.signal(number, previous)
 
-    # No forked child may keep these handlers, whichever thread forks it. (``jobs/forks.py`` deals with other
+    # No forked child may keep this handler, whichever thread forks it. (``jobs/forks.py`` deals with other
     # programs' handlers, and only in children of a job.) Waiting for ``handle`` is not enough: from Python 3.13 on, a
     # busy child of a non-main thread may never run it.
     os.register_at_fork(after_in_child=restore)
     try:
-        for number in previous_handlers:
-            signal.signal(number, handle)
+        signal.signal(number, handle)
         yield
     finally:
-        for number, handler in previous_handlers.items():
-            signal.signal(number, handler)
+        signal.signal(number, previous)

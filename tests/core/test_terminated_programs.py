@@ -30,6 +30,7 @@ JOB = """
     async def job_of_a_task(_):
         await asyncio.to_thread(job, None)
 
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
     coordinator = tenure.connect(sys.argv[1])
     scheduled = lambda name: tenure.scheduled(coordinator, name, every=0.1)
     """
@@ -58,10 +59,11 @@ def started(*parts: str, arguments: tuple[str, ...] = ()) -> Iterator[subprocess
             process.kill()
 
 
-def handles_term(process: subprocess.Popen[str]) -> bool:
+def is_stopping(process: subprocess.Popen[str]) -> bool:
+    """Return whether ``serve`` has restored the default action of SIGINT."""
     with open(f"/proc/{process.pid}/status") as status:
         caught = next(line for line in status if line.startswith("SigCgt:"))
-    return bool(int(caught.split()[1], 16) >> (signal.SIGTERM - 1) & 1)
+    return not int(caught.split()[1], 16) >> (signal.SIGINT - 1) & 1
 
 
 @pytest.fixture(scope="module")
@@ -105,11 +107,13 @@ def test_term_ends_a_program_that_waits_in_a_database_driver(group: NodeGroup, p
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+@pytest.mark.shows("Q12")
 @pytest.mark.parametrize("served", SERVED.values(), ids=SERVED)
 def test_serve_lets_running_work_end_and_releases_its_lease(served: str, group: NodeGroup) -> None:
     with tenure.connect(group.endpoints) as coordinator, started(JOB, served, arguments=(group.endpoints,)) as process:
         process.terminate()
-        eventually(lambda: not handles_term(process), what="serve has begun to stop")
+        eventually(lambda: is_stopping(process), what="serve has begun to stop")
+        process.terminate()
         assert coordinator.state("job").status == "held"
         assert process.communicate("go on\n", 20)[0] == "ended under job\n"
         assert process.returncode == 0
@@ -117,12 +121,12 @@ def test_serve_lets_running_work_end_and_releases_its_lease(served: str, group: 
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
-def test_second_term_ends_a_program_whose_work_hangs(group: NodeGroup) -> None:
+def test_second_ctrl_c_ends_a_program_whose_work_hangs(group: NodeGroup) -> None:
     with started(JOB, "tenure.serve(scheduled('hangs')(job))", arguments=(group.endpoints,)) as process:
         process.send_signal(signal.SIGINT)
-        eventually(lambda: not handles_term(process), what="serve has begun to stop")
-        process.terminate()
-        assert process.wait(10) == -signal.SIGTERM
+        eventually(lambda: is_stopping(process), what="serve has begun to stop")
+        process.send_signal(signal.SIGINT)
+        assert process.wait(10) == -signal.SIGINT
 
 
 @pytest.mark.parametrize(
