@@ -22,7 +22,7 @@ from tenure.cli.guarded import lock
 from tenure.cli.main import Signalled, actions_of, make_parser
 from tenure.core.problems import NO_WORKER_S
 from tenure.electors.leadership.campaign import Campaign, Preference
-from tenure.electors.reports.status import read_elections
+from tenure.electors.reports.status import read_elections, request_step_down
 from tenure.health.elections import election_problems
 from tenure.runtime.steps import without_loop
 from tests.cli.support_cli import WITHIN_S, environ, fill, is_one_line, tenure
@@ -84,12 +84,15 @@ def test_forever_outlasts_an_outage_and_the_longest_single_wait(monkeypatch: pyt
 
 
 @pytest.mark.shows("P7")
-@pytest.mark.parametrize(("seconds", "expected"), [("0", []), ("600", ["dead"])])
+@pytest.mark.parametrize(
+    ("options", "seconds", "expected"),
+    [("--wait 60 --strategy ranked --preempt-after 5", "0", []), ("--wait forever", "600", ["dead"])],
+)
 def test_command_that_never_returns_is_a_problem_unless_it_completed(
-    locks: Locks, coordinator: api.Coordinator, tmp_path: Path, seconds: str, expected: list[str]
+    locks: Locks, coordinator: api.Coordinator, tmp_path: Path, options: str, seconds: str, expected: list[str]
 ) -> None:
     name, started = f"gone-{seconds}", tmp_path / "started"
-    holder = locks.start(name, "--wait", "forever", "--", "sh", "-c", f"touch {started}; exec sleep {seconds}")
+    holder = locks.start(name, *options.split(), "--", "sh", "-c", f"touch {started}; exec sleep {seconds}")
     if expected:
         eventually(started.exists, WITHIN_S)
         holder.terminate()
@@ -108,6 +111,54 @@ def test_preemptible_command_steps_down_on_request(locks: Locks, coordinator: ap
     eventually(lambda: any(each.standbys for each in without_loop(read_elections(coordinator, "maintained"))), 60.0)
     assert tenure(["step-down", "maintained", "--connect", locks.endpoints], tmp_path).returncode == 0
     assert ("an operator has asked" in first.communicate(timeout=60)[1], first.returncode) == (True, 75)
+
+
+@pytest.mark.shows("Q6")
+def test_forever_is_a_standby_again_after_a_preemption_and_a_step_down(
+    locks: Locks, coordinator: api.Coordinator, tmp_path: Path
+) -> None:
+    def start(rank: int) -> subprocess.Popen[str]:
+        options = f"stays --wait forever --strategy ranked --preempt-after 0.2 --rank {rank}".split()
+        return locks.start(*options, "--", "sh", "-c", f"echo {rank} >> {log}; exec sleep 600")
+
+    def await_terms(*ranks: str) -> None:
+        eventually(lambda: lines(log) == list(ranks), WITHIN_S)
+
+    def await_standby() -> None:
+        eventually(lambda: any(each.standbys for each in without_loop(read_elections(coordinator, "stays"))), WITHIN_S)
+
+    log = tmp_path / "log"
+    worse = start(2)
+    await_terms("2")
+    better = start(1)
+    await_terms("2", "1")
+    await_standby()
+    assert tenure(["step-down", "stays", "--for", "600", "--connect", locks.endpoints], tmp_path).returncode == 0
+    await_terms("2", "1", "2")
+    assert better.poll() is None
+    worse.terminate()
+    assert worse.wait(WITHIN_S) == 128 + signal.SIGTERM
+    await_terms("2", "1", "2", "1")
+
+
+@pytest.mark.shows("Q6", "Q12")
+def test_sigterm_during_a_step_down_ends_the_lock_and_is_not_repeated(locks: Locks, tmp_path: Path) -> None:
+    log = tmp_path / "log"
+    script = (
+        f"trap 'echo term >> {log}' TERM; trap 'echo end >> {log}; exit' WINCH; echo began >> {log}; "
+        "while :; do sleep 0.05; done"
+    )
+    options = ["leaves", "--wait", "forever", "--signal-command-only", "--grace", "120"]
+    holder = locks.start(*options, "--", "sh", "-c", script)
+    eventually(lambda: lines(log), WITHIN_S)
+    eventually(lambda: tenure(["elections", "--connect", locks.endpoints], tmp_path).stdout.count("leaves"), WITHIN_S)
+    with api.connect(locks.endpoints) as coordinator:
+        without_loop(request_step_down(coordinator, "leaves"))
+    eventually(lambda: "term" in lines(log), WITHIN_S)
+    holder.terminate()
+    # Pending signals are delivered in the order of their numbers, so this one comes second.
+    holder.send_signal(signal.SIGWINCH)
+    assert (holder.wait(WITHIN_S), lines(log)) == (75, ["began", "term", "end"])
 
 
 @pytest.mark.parametrize("options", ["--rank 1", "--strategy random --preempt-after 5", "--strategy fifo --metadata 1"])

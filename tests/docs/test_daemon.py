@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
+import contextlib
 import re
 import signal
+import threading
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
@@ -115,6 +118,37 @@ def test_daemon_with_its_own_loop_ends_its_tasks_before_the_successor_starts() -
         asyncio.run(main())
 
 
+@pytest.mark.shows("Q7")
+def test_blocking_daemon_hands_over_when_it_dies_and_is_shut_down_when_it_must_stop() -> None:
+    events: list[str] = []
+
+    class Daemon:
+        def __init__(self) -> None:
+            self._stopping = threading.Event()
+            self.shutdown = self._stopping.set
+
+        def run(self) -> None:
+            events.append("began")
+            if len(events) == 1:
+                raise ConnectionError("the daemon has died")
+            self._stopping.wait()
+            events.append("ended")
+
+    def printed(coordinator: tenure.Coordinator) -> Any:
+        names = {"concurrent": concurrent, "tenure": tenure, "coordinator": coordinator, "Daemon": Daemon}
+        exec(EXAMPLES["own-thread"], names)
+        return names["consume"]
+
+    url = "memory://own-thread"
+    with tenure.connect(url, node_id="one") as one, tenure.connect(url, node_id="two") as two:
+        with contextlib.closing(printed(one)) as first, contextlib.closing(printed(two)) as second:
+            first.start()
+            eventually(lambda: events, 60.0)
+            second.start()
+            eventually(lambda: len(events) == 2, 60.0, "another daemon runs")
+        assert events[-1] == "ended"
+
+
 @pytest.mark.shows("P15")
 def test_command_waits_for_its_nodes_and_is_an_election(reader: Reader) -> None:
     reader.save("consume", "#!/bin/sh\necho consuming\nexec sleep 600\n")
@@ -125,17 +159,18 @@ def test_command_waits_for_its_nodes_and_is_an_election(reader: Reader) -> None:
     (standby,) = (each for each in locks if each is not leader)
     eventually(lambda: f":{standby.process.pid}" in reader.run(as_replica("tenure elections consumer", 1)), 60.0)
     reader.run(as_replica("tenure step-down consumer", 1))
-    assert leader.process.wait(60) == 75
     the_one_of([standby], "consuming")
 
 
 @pytest.mark.shows("P15")
-def test_health_reports_a_command_that_keeps_failing(tmp_path: Path) -> None:
+@pytest.mark.shows("Q6")
+@pytest.mark.parametrize(("status", "of_lock"), [(3, 3), (0, 1)])
+def test_health_reports_a_command_that_keeps_exiting(tmp_path: Path, status: int, of_lock: int) -> None:
     with Reader(tmp_path, TENURE_CONNECT="sqlite:///tenure.db") as reader:
-        reader.save("consume", "#!/bin/sh\nexit 3\n")
+        reader.save("consume", f"#!/bin/sh\nexit {status}\n")
         for number in NUMBERS:
-            reader.run(f"TENURE_NODE_ID=replica-{number} {LOCK}", 3)
-        assert "the command exited with status 3" in reader.run("tenure health", 1)
+            reader.run(f"TENURE_NODE_ID=replica-{number} {LOCK}", of_lock)
+        assert f"the command exited with status {status}" in reader.run("tenure health", 1)
 
 
 def test_the_files_of_the_guide_have_what_the_page_changes() -> None:

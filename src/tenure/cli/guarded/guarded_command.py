@@ -22,12 +22,14 @@ class GuardedCommand:
         reports: the guard's status lines, each split into words. An empty list means that the guard has exited.
         ran: whether the command may have run.
         interrupted: the terminating signal that was forwarded to the command, or 0.
+        must_exit: whether this process has received a terminating signal, even if that was too late to forward it.
         succeeded: completes when the command has exited with 0 uninterrupted. Its children may still be running.
     """
 
     def __init__(self) -> None:
         self.reports: asyncio.Queue[list[str]] = asyncio.Queue()
         self.interrupted = 0
+        self.must_exit = False
         self._loop = asyncio.get_running_loop()
         self.succeeded: asyncio.Future[None] = self._loop.create_future()
         self._guard: subprocess.Popen[bytes] | None = None
@@ -38,6 +40,7 @@ class GuardedCommand:
         self._pid = 0
         self._failed = False
         self._killed = False
+        self._stopped_by: set[int] = set()
 
     @property
     def terminated(self) -> bool:
@@ -121,8 +124,13 @@ class GuardedCommand:
         self._write_control(f"signal {number}")
 
     def stop(self, number: int) -> None:
-        """Like ``end``, but with ``command_only``, the children are not signaled until the command exits."""
-        self._write_control(f"stop {number}")
+        """Like ``end``, but with ``command_only``, the children are not signaled until the command exits.
+
+        Each signal is sent only once, because a second one makes many programs abort their work.
+        """
+        if number not in self._stopped_by:
+            self._stopped_by.add(number)
+            self._write_control(f"stop {number}")
 
     def end(self, number: int) -> None:
         """Send the signal ``number`` to the command's session, followed by SIGKILL after the grace period."""

@@ -53,8 +53,9 @@ forwarded to COMMAND and its children, followed by SIGKILL after --grace seconds
 shuts down its own children, such as Celery, pass --signal-command-only.
 
 With --wait forever, this process is a standby that also waits through outages of the backend. NAME
-is then an election, which 'elections' lists, 'health' watches and 'step-down' hands over. Let a
-service manager start this command again whenever it exits.
+is then an election, which 'elections' lists, 'health' watches and 'step-down' hands over. After a
+handover, this process is a standby again. COMMAND must run until it is stopped, so it has failed if
+it exits by itself. Let a service manager start this command again whenever it exits.
 
 With --strategy, a free lease goes to the best process that is waiting for it, instead of the first.
 With --preempt-after, COMMAND is also stopped as if by SIGTERM when a better process has been
@@ -63,7 +64,7 @@ waiting for that long. Use these with --wait.
 This command is provisional, so a minor release of tenure may change it.
 
 exit status: that of COMMAND (128 + n if it was killed by signal n), or:
-  1          COMMAND succeeded, but the lease was lost
+  1          COMMAND exited with 0, but the lease was lost or --wait is forever
   2          usage error
   69         the backend is unavailable
   75         the lease was not acquired, or was given up for another process
@@ -73,7 +74,7 @@ EXAMPLE = """
 examples:
   {prog} lock nightly --connect 127.0.0.1:7101 --min-lease-time 60 -- date   # for cron on several machines
   {prog} lock nightly --connect 127.0.0.1:7101 --wait 600 -- sh -c 'echo "I run with token $TENURE_TOKEN"'
-  {prog} lock consumer --connect 127.0.0.1:7101 --wait forever --strategy ranked --rank 1 --preempt-after 30 -- date
+  {prog} lock consumer --connect 127.0.0.1:7101 --wait 600 --strategy ranked --rank 1 --preempt-after 30 -- date
 """
 
 
@@ -207,10 +208,11 @@ async def _lock(args: argparse.Namespace, preference: Preference) -> int:
     coordinator = await until_signal(_through_outages(lambda: open_coordinator_async(args), args), signals)
     try:
         bid = Bid(coordinator, args, preference)
-        lease = await until_signal(_through_outages(bid.acquire, args), signals)
-        if lease is None:
-            return await _refused(coordinator, args)
-        return await run_under_lease(bid, lease, args, signals)
+        while (lease := await until_signal(_through_outages(bid.acquire, args), signals)) is not None:
+            status = await run_under_lease(bid, lease, args, signals)
+            if status is not None:
+                return status
+        return await _refused(coordinator, args)
     finally:
         await coordinator.close()
 
@@ -240,7 +242,7 @@ class Bid:
 
         self._args = args
         self._long_waits = coordinator._backend.long_waits
-        self._requested = asyncio.Event()
+        self._requested_tokens: asyncio.Queue[int] = asyncio.Queue()
         self.campaign = Campaign(coordinator, args.name, "command", preference)
         self.observer = UNPUBLISHED
         if args.wait == FOREVER or preference.preempt_after is not None:
@@ -249,7 +251,7 @@ class Bid:
 
     def _step_down(self, token: int, aside_s: float) -> None:
         self.campaign.step_down(aside_s)
-        self._requested.set()
+        self._requested_tokens.put_nowait(token)
 
     async def acquire(self) -> AsyncLease | None:
         from tenure.core.values import WORKER_VERSION
@@ -274,9 +276,11 @@ class Bid:
         finally:
             self._long_waits.end(self)
 
-    async def requested(self) -> bool:
-        """Wait until an operator asks this process to step down."""
-        return await self._requested.wait()
+    async def requested(self, lease: AsyncLease) -> bool:
+        """Wait until an operator asks this process to give up ``lease``. Requests for earlier terms are ignored."""
+        while await self._requested_tokens.get() != lease.token:
+            pass
+        return True
 
 
 async def until_signal(work: Coroutine[Any, Any, T], signals: asyncio.Queue[int]) -> T:
@@ -372,8 +376,10 @@ async def run_guarded(
         command.close()
 
 
-async def run_under_lease(bid: Bid, lease: AsyncLease, args: argparse.Namespace, signals: asyncio.Queue[int]) -> int:
-    """Run the command, then release the lease. Returns the exit status."""
+async def run_under_lease(
+    bid: Bid, lease: AsyncLease, args: argparse.Namespace, signals: asyncio.Queue[int]
+) -> int | None:
+    """Run the command, then release the lease. Returns the exit status, or None to become a standby again."""
     command = GuardedCommand()
     gave_way = False
 
@@ -382,12 +388,12 @@ async def run_under_lease(bid: Bid, lease: AsyncLease, args: argparse.Namespace,
         if await due() and not (gave_way or command.succeeded.done() or command.interrupted):
             gave_way = True
             report_problem(f"{reason} the lease {lease.name!r}", "terminating the command")
-            signals.put_nowait(signal.SIGTERM)
+            command.stop(signal.SIGTERM)
 
     bid.observer.elected(lease)
     watchers = [
         asyncio.ensure_future(give_way(lambda: bid.campaign.preempted(lease), "a better candidate is waiting for")),
-        asyncio.ensure_future(give_way(bid.requested, "an operator has asked this process to give up")),
+        asyncio.ensure_future(give_way(lambda: bid.requested(lease), "an operator has asked this process to give up")),
     ]
     try:
         status = await run_guarded(command, lease, args, signals)
@@ -395,24 +401,33 @@ async def run_under_lease(bid: Bid, lease: AsyncLease, args: argparse.Namespace,
         for watcher in watchers:
             watcher.cancel()
         bid.campaign.withdraw()
-    outcome = _outcome(command, status)
+    outcome = _outcome(command, status, gave_way=gave_way)
+    failure = ChildProcessError(f"the command exited with status {status}")
+    if outcome is Outcome.COMPLETED and args.wait == FOREVER:
+        outcome = Outcome.FAILED
+        hint = "with --wait forever, it must stay in the foreground and run until it is stopped"
+        status = report_problem(str(failure), hint, EXIT_FAILURE)
+    stays = gave_way and args.wait == FOREVER and not (command.must_exit or command.interrupted)
     await bid.campaign.end_term(lease, failed=outcome is Outcome.FAILED)
-    bid.observer.ended(lease, outcome, ChildProcessError(f"the command exited with status {status}"))
-    bid.observer.leave(orderly=outcome is not Outcome.FAILED)
+    bid.observer.ended(lease, outcome, failure)
+    if not stays:
+        bid.observer.leave(orderly=outcome is not Outcome.FAILED)
     # Release the lease only now that all of the command's processes have exited.
     try:
         await lease.release(outcome)
     except CoordinationError as error:
         # Report the error, but still exit with the command's status.
         report_problem(error.detail, f"the lease {lease.name!r} will be free when it expires")
-    return EXIT_NOT_GRANTED if gave_way and command.interrupted else status
+    if stays:
+        return None
+    return EXIT_NOT_GRANTED if gave_way else status
 
 
-def _outcome(command: GuardedCommand, status: int) -> Outcome:
+def _outcome(command: GuardedCommand, status: int, *, gave_way: bool) -> Outcome:
     """Return the outcome to record in the lease history."""
     if not command.ran:
         return Outcome.NOT_STARTED
-    if command.interrupted:
+    if command.interrupted or gave_way:
         return Outcome.CANCELLED
     return Outcome.FAILED if status else Outcome.COMPLETED
 
@@ -426,6 +441,7 @@ async def _supervise(command: GuardedCommand, lease: AsyncLease, signals: asynci
         while True:
             await asyncio.wait({report, number}, timeout=min(0.25, poll_s), return_when=asyncio.FIRST_COMPLETED)
             if number.done():
+                command.must_exit |= number.result() in _INTERRUPTING_SIGNALS
                 # A signal cannot interrupt a command that has finished, and the guard is already stopping its children.
                 if not finished:
                     if number.result() in _INTERRUPTING_SIGNALS:
