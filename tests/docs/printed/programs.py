@@ -161,7 +161,7 @@ def _definitions(declaration: Declaration, main: str, given: set[str]) -> list[s
 def _defined_by(statement: ast.stmt, given: set[str]) -> set[str]:
     match statement:
         case ast.Import(names) | ast.ImportFrom(names=names):
-            return {(each.asname or each.name).partition(".")[0] for each in names}
+            return {(each.asname or each.name).partition(".")[0] for each in names} - given
         case ast.Assign([ast.Name(name)]) | ast.FunctionDef(name) | ast.AsyncFunctionDef(name):
             return {name} - given
     return set()

@@ -65,6 +65,7 @@ class Replica:
             "ASYNC_WORK": self._async_work,
             "serve": serve,
             "repeat": repeat,
+            "QUIET_PSYCOPG": quiet_psycopg(),
             "post": lambda app, route: TestClient(app).post(app.url_path_for(route.__name__, item=1)),
             "tell": self._ask,
         }
@@ -139,6 +140,18 @@ def configure() -> None:
     shop.CUSTOMERS = [1]
     shop.get_session = lambda: shop.session
     sys.modules.update(dict.fromkeys(READERS_MODULES, shop))
+
+
+def quiet_psycopg() -> MagicMock:
+    """Return a stand-in for psycopg, whose connections never get a notification."""
+
+    def notifies(timeout: float, stop_after: int) -> Iterator[object]:
+        time.sleep(timeout)
+        yield from ()
+
+    psycopg = MagicMock()
+    psycopg.connect.return_value = contextlib.nullcontext(MagicMock(notifies=notifies))
+    return psycopg
 
 
 def serve(services: list[Any], owner: object, coordinator: tenure.Coordinator) -> None:

@@ -60,6 +60,8 @@ PROGRAMS = [
     Program("docs/locks.md:methods", "print"),
     Program("docs/locks.md:asyncio", "print"),
     Program("docs/locks.md:limit", "print"),
+    Program("docs/outbox.md:relay", "relay_batch", {"psycopg": "QUIET_PSYCOPG", "URL": "''"}),
+    Program("docs/outbox.md:drain", "relay_batch", {"psycopg": "QUIET_PSYCOPG", "BATCH": "100", "URL": "''"}),
     Program("docs/setups.md:clean_up", "print"),
     Program("docs/supervisor.md:supervisor", "served.put"),
     Program("docs/supervisor.md:shards", "shop.aggregate", {"SHARDS": "2"}),
@@ -68,6 +70,7 @@ PROGRAMS = [
 ]
 LEFT_OUT = {
     "docs/daemon.md:consume-own-loop": "its work is in the reader's daemon, which test_daemon.py supplies",
+    "docs/daemon.md:consume-own-thread": "its work is in the reader's daemon, which test_daemon.py supplies",
     "docs/electors.md:latch": "it has only callbacks, and no work",
     "docs/jobs/billing.md:jobs": "it limits the rate of billing, which is among the programs",
     "docs/jobs/rate-limits.md:addresses": "it limits a rate, which test_rate_limits.py checks",
@@ -89,43 +92,43 @@ class Trial:
         self.world, self.program, self.interval_s = world, program, interval_s
 
     def no_fault(self) -> None:
-        self._expect_success(self._start().lease)
+        self._expect_success(self.start().lease)
         self.world.run(2 * CHECK_S)
         assert not any(self.world.checks), "a false alarm"
 
     def freeze_in_sleep(self) -> None:
-        current = self._start()
+        current = self.start()
         self.world.run(WORK_S + 0.5)
         self._freeze(current)
 
     def freeze_in_work(self) -> None:
-        self._freeze(self._start())
+        self._freeze(self.start())
 
     def kill(self) -> None:
-        current = self._start()
+        current = self.start()
         self.world.kill(current.process)
         self._expect_success(current.lease)
 
     def sigterm(self) -> None:
-        current = self._start()
+        current = self.start()
         self.world.signal(current.process, signal.SIGTERM)
         assert self.world.run(5, lambda: current.process.state == "exited"), "the process does not exit"
         assert current.succeeded, "the round was cut short"
         self._expect_success(current.lease)
 
     def one_raises(self) -> None:
-        current = self._start()
+        current = self.start()
         current.process.behavior = "raises"
         self._expect_success(current.lease)
 
     def one_returns(self) -> None:
-        current = self._start()
+        current = self.start()
         current.process.behavior = "returns"
         for _ in range(2):
             self._expect_success(current.lease)
 
     def all_raise(self) -> None:
-        current, world = self._start(), self.world
+        current, world = self.start(), self.world
         world.set_behavior("raises")
         assert world.run(3 * self.interval_s + TAKEOVER_S, self._is_failing), "the failures are not reported"
         assert not world.run(self.interval_s + 45, lambda: not self._is_failing()), "it recovers without a success"
@@ -134,9 +137,9 @@ class Trial:
 
     def hangs(self) -> None:
         world = self.world
-        self._start()
+        self.start()
         world.set_behavior("hangs")
-        current = self._next_round()
+        current = self.next_round()
         world.set_behavior("works")
         if self.program.kind == "lock":
             # Nothing watches a lock. It only has to keep the others out.
@@ -156,15 +159,15 @@ class Trial:
     def _launch(self, at: datetime) -> None:
         self.world.start([self.program.source(self.interval_s)] * self.program.replicas, at)
 
-    def _start(self) -> Round:
+    def start(self) -> Round:
         """Start the replicas, and return a round that has just begun."""
         self._launch(datetime(2027, 1, 14, 9, 59, 50, tzinfo=timezone.utc))
         if self.interval_s == 1:
             # Let the replicas share out the work first.
             self.world.run(5)
-        return self._next_round()
+        return self.next_round()
 
-    def _next_round(self) -> Round:
+    def next_round(self) -> Round:
         rounds, before = self.world.rounds, len(self.world.rounds)
         assert self.world.run(self.interval_s + TAKEOVER_S, lambda: rounds[before:]), "no round begins"
         return rounds[before]
@@ -291,7 +294,10 @@ def test_every_endless_leader_sends_heartbeats() -> None:
 @pytest.mark.parametrize(("program", "fault", "interval_s"), list(cases()))
 def test_printed_program(world: World, program: Program, fault: Fault, interval_s: int) -> None:
     fault(Trial(world, program, interval_s))
+    check_rounds(world)
 
+
+def check_rounds(world: World) -> None:
     latest: dict[str, Round] = {}
     for each in world.rounds:
         assert each.token, "a round began without a lease"

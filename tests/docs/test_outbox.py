@@ -1,0 +1,63 @@
+"""Runs the programs of docs/outbox.md on a real PostgreSQL. ``printed/`` tries them under faults."""
+
+from __future__ import annotations
+
+import signal
+from pathlib import Path
+
+import pytest
+
+from tests.docs.markdown import examples, typed
+from tests.docs.support_terminals import Reader, the_one_of
+from tests.support import eventually
+
+EXAMPLES = examples("docs/outbox.md")
+SHOP = """
+def publish(id, payload):
+    print("published", payload, flush=True)
+    with open("published", "a") as record:
+        record.write(f"{id}\\n")
+"""
+SERVE = "tenure.serve(coordinator, relay)"
+BACKLOG = 250
+
+
+@pytest.mark.parametrize(
+    "program",
+    [
+        # Without its loop and the notification, each would wait for an hour.
+        EXAMPLES["relay"].replace("timeout=1,", "timeout=3600,").replace("timeout=60", "timeout=7200"),
+        EXAMPLES["relay"].replace(
+            SERVE, EXAMPLES["drain"].replace("pause=5", "pause=3600") + SERVE.replace("relay", "drain")
+        ),
+    ],
+    ids=["relay", "drain"],
+)
+def test_each_row_is_published_once_across_a_handover(postgres: str, tmp_path: Path, program: str) -> None:
+    def await_rows(count: int) -> None:
+        eventually(lambda: not database.execute("SELECT FROM outbox").fetchall(), 60.0, "the outbox is empty")
+        assert (tmp_path / "published").read_text().split() == [str(id) for id in range(1, count + 1)]
+
+    psycopg = pytest.importorskip("psycopg")
+    create, send = typed("docs/outbox.md", "CREATE TABLE").splitlines()
+    listens = "def drain" not in program
+    with (
+        psycopg.connect(postgres, autocommit=True) as database,
+        Reader(tmp_path, DATABASE_URL=postgres, TENURE_CONNECT=postgres, TENURE_TIMEOUT="30") as reader,
+    ):
+        database.execute(f"DROP TABLE IF EXISTS outbox; {create}")
+        database.execute("INSERT INTO outbox (payload) SELECT 'old' FROM generate_series(1, %s)", [BACKLOG])
+        reader.save("shop.py", SHOP)
+        reader.save("relay.py", program)
+        copies = [reader.start("exec python relay.py") for _ in range(2)]
+        leader = the_one_of(copies, "published old")
+        await_rows(BACKLOG)
+        database.execute(send)
+        if listens:
+            await_rows(BACKLOG + 1)
+        leader.process.send_signal(signal.SIGTERM)
+        eventually(lambda: database.execute("NOTIFY outbox") and leader.process.poll() == 0, 60.0, "the leader exits")
+        database.execute(send)
+        the_one_of([each for each in copies if each is not leader], "published hello")
+        if listens:
+            await_rows(BACKLOG + 2)
