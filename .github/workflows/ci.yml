@@ -31,6 +31,9 @@ jobs:
       - run: python -m pip install tox && tox -e py
       # Signals, forks, threads and the compiled modules differ most between Python versions and systems.
       - run: tox -e py --skip-pkg-install -- --tier full tests/core tests/runtime tests/electors tests/ext
+      # So does the cancellation of a coroutine.
+      - run: tox -e py --skip-pkg-install -- --tier full tests/docs/printed/test_asyncio_forms.py
+        if: runner.os == 'Linux'
 
   full:
     runs-on: ubuntu-24.04

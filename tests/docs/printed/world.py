@@ -52,18 +52,24 @@ class World:
     def __init__(self, forker: socket.socket, directory: Path) -> None:
         self._forker, self._directory = forker, directory
         self._processes: list[Process] = []
+        self._epoch = 0.0
         self.now = 0.0
+        self.work_s = WORK_S
         self.rounds: list[Round] = []
         self.checks: list[list[str]] = []
 
     def start(self, sources: list[str], at: datetime) -> None:
-        for number, source in enumerate([MONITOR, *sources]):
-            ours, theirs = socket.socketpair()
-            with theirs:
-                socket.send_fds(self._forker, [b"."], [theirs.fileno()])
-            process = Process(number, Connection(ours.detach()))
-            self._processes.append(process)
-            self._resume(process, (str(self._directory), number, source, at.timestamp(), self.now))
+        self._epoch = at.timestamp()
+        for source in (MONITOR, *sources):
+            self.add(source)
+
+    def add(self, source: str) -> None:
+        ours, theirs = socket.socketpair()
+        with theirs:
+            socket.send_fds(self._forker, [b"."], [theirs.fileno()])
+        process = Process(len(self._processes), Connection(ours.detach()))
+        self._processes.append(process)
+        self._resume(process, (str(self._directory), process.number, source, self._epoch, self.now))
 
     def run(self, seconds: float, until: Callable[[], object] = lambda: False) -> bool:
         """Let the time pass. Stop early and return True as soon as ``until`` holds."""
@@ -84,7 +90,7 @@ class World:
             answer = None
             match process.connection.recv():
                 case "begin", lease, token, dates:
-                    answer = len(self.rounds), 1e6 if process.behavior == "hangs" else WORK_S, process.behavior
+                    answer = len(self.rounds), 1e6 if process.behavior == "hangs" else self.work_s, process.behavior
                     self.rounds.append(Round(process, lease, token, dates, self.now))
                 case "end", number, succeeded:
                     self.rounds[number].ended, self.rounds[number].succeeded = self.now, succeeded

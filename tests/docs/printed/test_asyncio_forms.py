@@ -1,0 +1,121 @@
+"""Runs the usual forms of an asyncio leader under the faults of the printed programs, and through rollouts.
+
+Cancellation differs between Python versions, so CI runs this module on each of them.
+"""
+
+from __future__ import annotations
+
+import signal
+import sys
+from dataclasses import dataclass
+
+import pytest
+
+from tests.docs.printed.programs import Program
+from tests.docs.printed.test_faults import Fault, Trial, check_rounds
+from tests.docs.printed.test_faults import forker as forker
+from tests.docs.printed.test_faults import world as world
+from tests.docs.printed.world import CHECK_S, WORK_S, Process, World
+
+EXIT_S = 14
+
+
+@dataclass(frozen=True)
+class Form(Program):
+    """A function ``consume`` that no page prints in full."""
+
+    text: str = ""
+    work_s: float = WORK_S
+
+    @property
+    def kind(self) -> str:
+        return "leader"
+
+    def source(self, interval_s: float) -> str:
+        return f"import asyncio\n{self.text}\nserve([consume], tenure, coordinator)"
+
+
+# With a backlog, each message is there before the wait begins. Python 3.11's ``wait_for`` then swallows a cancellation.
+WAIT_FOR = """
+def next_message():
+    prefetched = asyncio.get_running_loop().create_future()
+    prefetched.set_result("message")
+    return prefetched
+
+@tenure.aio.leader(coordinator, "consumer", timeout=60)
+async def consume():
+    while True:
+        WORK(await asyncio.wait_for(next_message(), 1))
+        tenure.heartbeat()
+"""
+TO_THREAD = """
+@tenure.aio.leader(coordinator, "consumer", timeout=60)
+async def consume():
+    while True:
+        await asyncio.to_thread(WORK)
+        tenure.heartbeat()
+"""
+TASK_GROUP = """
+import itertools
+
+async def work(batches):
+    for _ in batches:
+        await ASYNC_WORK()
+        tenure.heartbeat()
+
+@tenure.aio.leader(coordinator, "consumer", timeout=60, pause={pause})
+async def consume():
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(work({batches}))
+        tasks.create_task(asyncio.sleep(30))
+"""
+NEEDS_TASK_GROUP = pytest.mark.skipif(sys.version_info < (3, 11), reason="TaskGroup is new in Python 3.11")
+FORMS = [
+    pytest.param(Form("wait_for", "WORK", text=WAIT_FOR, work_s=0.1), marks=pytest.mark.shows("Q1")),
+    pytest.param(Form("to_thread", "WORK", text=TO_THREAD, work_s=3), marks=pytest.mark.shows("Q2")),
+    pytest.param(
+        Form("TaskGroup", "WORK", text=TASK_GROUP.format(pause=None, batches="itertools.count()")),
+        marks=[pytest.mark.shows("Q4"), NEEDS_TASK_GROUP],
+    ),
+    pytest.param(
+        Form("repeated-TaskGroup", "WORK", text=TASK_GROUP.format(pause=1, batches="range(100)")),
+        marks=[pytest.mark.shows("Q4"), NEEDS_TASK_GROUP],
+    ),
+]
+
+
+def rollout(trial: Trial) -> None:
+    """Replace the leader three times, which is as many as the failures that raise an alarm."""
+
+    def stop(process: Process) -> None:
+        world.signal(process, signal.SIGTERM)
+        assert world.run(EXIT_S, lambda: process.state == "exited"), "the process does not exit"
+
+    world = trial.world
+    current = trial.start()
+    for _ in range(3):
+        stop(current.process)
+        world.add(trial.program.source(1))
+        current = trial.next_round()
+    world.run(2 * CHECK_S)
+    assert not any(world.checks), "a false alarm"
+    assert all(each.succeeded for each in world.rounds[:-1]), "a round was cut short"
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [
+        rollout,
+        Trial.one_raises,
+        *(
+            pytest.param(each, marks=pytest.mark.campaign)
+            for each in (Trial.no_fault, Trial.freeze_in_work, Trial.kill, Trial.all_raise)
+        ),
+    ],
+    ids=lambda fault: fault.__name__,
+)
+@pytest.mark.parametrize("form", FORMS, ids=lambda form: form.name)
+def test_form(world: World, form: Form, fault: Fault) -> None:
+    world.work_s = form.work_s
+    fault(Trial(world, form, 1))
+    check_rounds(world)
