@@ -16,6 +16,7 @@ import threading
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Any, Final, Protocol
 
+from tenure.electors import unstarted
 from tenure.electors.runs.background import background
 from tenure.runtime.errors import UsageError
 from tenure.runtime.forks import this_process
@@ -94,6 +95,7 @@ def serve(*services: Service) -> None:
                     each.add_to(group)
                     if each.is_resource:
                         resources.callback(each.target.close)
+                unstarted.check_served(services)
                 while True:
                     with contextlib.suppress(queue.Empty):
                         return signals.get(timeout=_POLL_S)
@@ -118,6 +120,7 @@ async def serve_async(*services: Service | AsyncService) -> None:
                     each.add_to(group)
                     if each.is_resource:
                         resources.push_async_callback(each.close_async)
+                unstarted.check_served(services)
                 while not stop.done():
                     await asyncio.wait({stop}, timeout=_POLL_S)
         finally:

@@ -48,7 +48,7 @@ def test_command_is_not_started_under_expired_lease(tmp_path: Path, known: bool)
         lease_time=60.0, keep_daemons=False, signal_command_only=False, grace=1.0, rest=["touch", str(tmp_path / "ran")]
     )
 
-    async def run() -> int:
+    async def run() -> int | None:
         return await lock.run_under_lease(
             lock.Bid(Mock(), argparse.Namespace(name="job", wait=0.0), Preference()),
             cast("AsyncLease", lease),

@@ -86,12 +86,12 @@ FORMS = [
 
 def rollout(trial: Trial) -> None:
     """Replace the leader three times, which is as many as the failures that raise an alarm."""
+    world = trial.world
 
     def stop(process: Process) -> None:
         world.signal(process, signal.SIGTERM)
         assert world.run(EXIT_S, lambda: process.state == "exited"), "the process does not exit"
 
-    world = trial.world
     current = trial.start()
     for _ in range(3):
         stop(current.process)

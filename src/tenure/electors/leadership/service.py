@@ -13,7 +13,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Final, Generic, TypeVar, cast
 
 from tenure.core.api.lease import AsyncLease
-from tenure.electors import context
+from tenure.electors import context, unstarted
 from tenure.electors.leadership.calls import current_call
 from tenure.electors.runs.background import background
 from tenure.runtime.errors import UsageError
@@ -52,6 +52,7 @@ class ServiceTask(ABC):
         """Make ``_main`` return soon. Called at most once."""
 
     def start(self) -> None:
+        unstarted.note_started(self.name)
         inner = contextvars.copy_context()
         inner.run(_callers.set, (*_callers.get(), self))
         self.task = inner.run(asyncio.get_running_loop().create_task, self._main(), name=f"tenure {self.name}")
@@ -83,6 +84,7 @@ class ServiceTask(ABC):
         try:
             await self.ended()
         finally:
+            unstarted.note_closed(self.name)
             await self.close()
 
 
@@ -161,6 +163,7 @@ class AsyncService(ServiceOwner[S]):
     def _begin_closing(self) -> None:
         self._closed = True
         if self._service is not None:
+            unstarted.note_closed(self._service.name)
             self._service.stop()
 
     async def _wait_closed(self) -> None:
@@ -215,6 +218,7 @@ class BlockingService(ServiceOwner[S]):
         self._closed = True
         service = self._service
         if service is not None and this_process() is self._started_in and not threads_stopped():
+            unstarted.note_closed(service.name)
             background().call(service.stop)
             if wait and not service.runs_caller() and not on_io_thread():
                 background().wait(service.ended())
