@@ -20,6 +20,8 @@ from typing import Any
 
 # Every timeout lasts at least this long, so that a remainder that is lost in rounding cannot stop the clock.
 TICK_S = 1e-4
+# A real monotonic clock never reads 0, which tenure takes for "never".
+UPTIME_S = 1000.0
 
 
 @dataclass(eq=False)
@@ -135,7 +137,7 @@ class Thread(threading.Thread):
 
 def install() -> None:
     def monotonic(*_: object) -> float:
-        return scheduler.now
+        return UPTIME_S + scheduler.now
 
     vars(time).update(
         monotonic=monotonic,
