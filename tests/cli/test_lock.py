@@ -142,7 +142,9 @@ def test_forever_is_a_standby_again_after_a_preemption_and_a_step_down(
 
 
 @pytest.mark.shows("Q6", "Q12")
-def test_sigterm_during_a_step_down_ends_the_lock_and_is_not_repeated(locks: Locks, tmp_path: Path) -> None:
+def test_sigterm_during_a_step_down_ends_the_lock_and_is_not_repeated(
+    locks: Locks, coordinator: api.Coordinator, tmp_path: Path
+) -> None:
     log = tmp_path / "log"
     script = (
         f"trap 'echo term >> {log}' TERM; trap 'echo end >> {log}; exit' WINCH; echo began >> {log}; "
@@ -151,9 +153,9 @@ def test_sigterm_during_a_step_down_ends_the_lock_and_is_not_repeated(locks: Loc
     options = ["leaves", "--wait", "forever", "--signal-command-only", "--grace", "120"]
     holder = locks.start(*options, "--", "sh", "-c", script)
     eventually(lambda: lines(log), WITHIN_S)
-    eventually(lambda: tenure(["elections", "--connect", locks.endpoints], tmp_path).stdout.count("leaves"), WITHIN_S)
-    with api.connect(locks.endpoints) as coordinator:
-        without_loop(request_step_down(coordinator, "leaves"))
+    locks.start(*options, "--", "sleep", "600")
+    eventually(lambda: any(each.standbys for each in without_loop(read_elections(coordinator, "leaves"))), WITHIN_S)
+    without_loop(request_step_down(coordinator, "leaves"))
     eventually(lambda: "term" in lines(log), WITHIN_S)
     holder.terminate()
     # Pending signals are delivered in the order of their numbers, so this one comes second.
