@@ -35,12 +35,12 @@ class Form(Program):
         return f"import asyncio\n{self.text}\nserve([consume], tenure, coordinator)"
 
 
-# With a backlog, each message is there before the wait begins. Python 3.11's ``wait_for`` then swallows a cancellation.
+# With a backlog, each message arrives at once. Before Python 3.12, ``wait_for`` then swallows a cancellation.
 WAIT_FOR = """
 def next_message():
-    prefetched = asyncio.get_running_loop().create_future()
-    prefetched.set_result("message")
-    return prefetched
+    reply = asyncio.get_running_loop().create_future()
+    reply.get_loop().call_soon(lambda: reply.done() or reply.set_result("message"))
+    return reply
 
 @tenure.aio.leader(coordinator, "consumer", timeout=60)
 async def consume():
@@ -71,7 +71,7 @@ async def consume():
 """
 NEEDS_TASK_GROUP = pytest.mark.skipif(sys.version_info < (3, 11), reason="TaskGroup is new in Python 3.11")
 FORMS = [
-    pytest.param(Form("wait_for", "WORK", text=WAIT_FOR, work_s=0.1), marks=pytest.mark.shows("Q1")),
+    pytest.param(Form("wait_for", "WORK", text=WAIT_FOR), marks=pytest.mark.shows("Q1")),
     pytest.param(Form("to_thread", "WORK", text=TO_THREAD, work_s=3), marks=pytest.mark.shows("Q2")),
     pytest.param(
         Form("TaskGroup", "WORK", text=TASK_GROUP.format(pause=None, batches="itertools.count()")),
