@@ -143,10 +143,8 @@ def test_only_job_storage_builds_job_keys() -> None:
         if re.match(r"b?['\"]job/", repr(node.value))
     ]
     # The health check needs a prefix to find out whether there are jobs, without importing them. A store without an
-    # index needs one to limit its scans, and the answer to an incident must not count as an application's data.
-    assert [each.partition(" ")[2] for each in spelled] == ["'job/'", "'job/about/'", "'job/control/.incidents'"], (
-        spelled
-    )
+    # index needs one to limit its scans, and any process must be able to tell a pause from bookkeeping.
+    assert [each.partition(" ")[2] for each in spelled] == ["'job/'", "'job/about/'", "'job/control/'"], spelled
 
 
 def test_compiled_code_uses_no_clock_io_logging_or_pickle() -> None:

@@ -7,27 +7,21 @@ one that has no jobs, so this module knows a little about their records.
 from __future__ import annotations
 
 import json
-from typing import Final
 
 from tenure.core.limits import (
     ELECTION_RECORDS,
     INCIDENT_RECORD,
     JOB_CONTROLS,
+    JOB_RECORDS,
     JOB_REGISTRATIONS,
     RESTORES_RECORD,
     SCHEDULER_RECORDS,
 )
 
-# A job's registration stands for its runs. A schedule's runs are only its history.
-_BOOKKEEPING: Final = (
-    ELECTION_RECORDS, SCHEDULER_RECORDS, "job/run/", "job/example/", "job/cursor/", "job/history/", "job/swept/",
-    "job/worker/", "job/notify/",
-)  # fmt: skip
-
 
 def is_application_data(key: str, value: bytes) -> bool:
     """Return whether a record is the application's own, registers a durable job, or pauses a job or schedule."""
-    if key.startswith(_BOOKKEEPING) or key in (INCIDENT_RECORD, RESTORES_RECORD):
+    if key.startswith((ELECTION_RECORDS, SCHEDULER_RECORDS)) or key in (INCIDENT_RECORD, RESTORES_RECORD):
         return False
     try:
         if key.startswith(JOB_REGISTRATIONS):
@@ -37,4 +31,5 @@ def is_application_data(key: str, value: bytes) -> bool:
             return bool(control.get("below")) or any(each.get("end_ms") is None for each in control.get("pauses", ()))
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
         return True
-    return True
+    # A job's registration stands for its runs, and a schedule's runs are only its history.
+    return not key.startswith(JOB_RECORDS)

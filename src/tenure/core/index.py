@@ -14,9 +14,10 @@ import math
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from tenure.core.limits import JOB_RECORDS
 from tenure.core.values import Record
 
-INDEXED_PREFIX: Final = "job/"
+INDEXED_PREFIX: Final = JOB_RECORDS
 """Only records whose keys start with this can have a position, so a store without an index scans nothing else."""
 QUEUE_MAX_BYTES: Final = 128
 """Queues and waiting lists have names of 1 to this many characters from ``A-Z a-z 0-9 _ - : . /``."""

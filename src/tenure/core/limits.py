@@ -35,6 +35,8 @@ FORMING_S: Final = 120.0
 # The largest assumed difference between the rates of two clocks (1%).
 CLOCK_DRIFT: Final = 0.01
 
+# The prefix of all records of jobs and schedules.
+JOB_RECORDS: Final = "job/"
 # The key prefix of the jobs' registrations. The health check looks there before it loads the jobs package.
 JOB_REGISTRATIONS: Final = "job/about/"
 # On a backend with limited capacity, new runs are rejected above this usage, so that existing runs can finish.

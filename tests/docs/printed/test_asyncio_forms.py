@@ -12,9 +12,7 @@ from dataclasses import dataclass
 import pytest
 
 from tests.docs.printed.programs import Program
-from tests.docs.printed.test_faults import Fault, Trial, check_rounds
-from tests.docs.printed.test_faults import forker as forker
-from tests.docs.printed.test_faults import world as world
+from tests.docs.printed.trial import Fault, Trial, check_rounds
 from tests.docs.printed.world import CHECK_S, WORK_S, Process, World
 
 EXIT_S = 14
