@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import time
 from datetime import datetime
 
@@ -44,6 +45,24 @@ def test_runs_have_failed(
     for selection in ("--failed", "--prefix sec"):
         question = operator.run(f"jobs cancel mail {selection}", 2)
         assert "second" in operator.follow("job_runs.cancel: jobs list", question, "", 1)
+
+
+def test_lists_pile_up_behind_a_paused_job(shop: tenure.Coordinator, operator: Operator) -> None:
+    mail = tenure.job(shop, "mail", late_after=0.01)(lambda run: None)
+    parent = tenure.job(shop, "mails", every=0.1)(lambda run: mail.submit(f"{run.id}:ada"))
+    mail.run("first")
+    operator.run("jobs pause mail")
+    numbers = itertools.count()
+
+    def health_after_another_list() -> str:
+        parent.run(next(numbers))
+        return operator.run("jobs list", None)
+
+    operator.follow("health._piling_up: jobs pause", operator.sees("keeps submitting", health_after_another_list))
+    assert "keeps submitting" not in operator.run("jobs list", None)
+    assert "0:ada" in operator.follow("jobs._children_text: jobs list --state", operator.run("jobs show mails 0"))
+    assert "mial" in operator.run("jobs resume mail mial", 2)
+    assert shop.jobs.state("mail").paused
 
 
 def test_runs_are_in_doubt(shop: tenure.Coordinator, operator: Operator) -> None:

@@ -20,7 +20,9 @@ FAILURE = r.Failure(4.5, "ValueError: why", "host:1", '  File "a.py", line 1, in
 STEPS = {
     "charge": r.Step("k1", 2, done=True, result={"id": "é"}),
     "print": r.Step("k3", 2, done=True, result_missing=True, first_sent=5.5),
-    "mail": r.Step("k2", 2, new_keys=1, intents=[MERGED], key_ttl=60.0, noticed=6.5, checked_until=3.5),
+    "mail": r.Step(
+        "k2", 2, new_keys=1, intents=[MERGED], key_ttl=60.0, noticed=6.5, checked_until=3.5, has_lookup=True
+    ),
 }
 # A real run never has all of these fields at once.
 RUN = r.StoredRun(
@@ -30,6 +32,7 @@ RUN = r.StoredRun(
     2,
     state="running",
     parent="job/run/all/night",
+    submitted={"bill": r.Submitted(3, 2, "night:")},
     updated=8.5,
     wake_at=9.5,
     ended=10.5,
@@ -49,6 +52,7 @@ RUN = r.StoredRun(
         delayed_until=1.75,
         traceparent=f"00-{1:032x}-{2:016x}-01",
         made_up=True,
+        deadline=12.5,
     ),
     work=r.Work(
         STEPS,
@@ -80,7 +84,7 @@ SAMPLES: list[Stored] = [
     r.Cursor(1000, 2000, 3000, "night", [r.Skip(100, 200, "paused", True)], "eve"),
     r.JobHistory([SUMMARY], r.Streak(2, FAILURE, r.Failure(10.5, "again"), over=True), 11.5),
     r.Swept(12.5),
-    r.WorkerRecord(OWNER, "host:1", {"billing": 2}, 77, {"mail": 20}),
+    r.WorkerRecord(OWNER, "host:1", {"billing": 2}, 77, {"mail": 20}, ["billing"]),
     r.IncidentLog([3], 3.5, r.LostPeriod(0.5, 4.5, 4, 5.5, copy=True), [r.LostPeriod(1.5, 2.5, 3, 3.5, copy=True)]),
 ]
 

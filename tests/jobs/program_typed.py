@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from datetime import datetime
 from typing import Any
 from uuid import UUID
@@ -37,6 +37,11 @@ def blocking(coordinator: tenure.Coordinator, now: datetime) -> RunState:
     mail.submit(1.5, "ada")  # type: ignore[call-overload]
     mail.run(17, 2)  # type: ignore[call-overload]
     mail.run(17, "ada", delay=60)  # type: ignore[call-overload]
+    mail.submit_many([(17, "ada")], delay=60)
+    mail.submit_many((f"{now}:{number}", "ada", number) for number in range(3))
+    mail.submit_many([(17, 2)])  # type: ignore[list-item]
+    numbers = [(17, 2)]
+    mail.submit_many(numbers)  # type: ignore[arg-type]
     functools.partial(mail.submit, 17, "ada")()
     tenure.job(coordinator, "typo", timeuot=30)  # type: ignore[call-arg]  # a misspelled option
     with mail as started:
@@ -60,6 +65,11 @@ def other_signatures(coordinator: tenure.Coordinator, key: UUID, options: dict[s
     @tenure.job(coordinator, "setting", timeout=options["timeout"])
     def with_setting(run: Run, number: int) -> None: ...
 
+    @tenure.job(coordinator, "nightly", cron="@daily")
+    def nightly(run: Run) -> None:
+        with_setting.submit_many((f"{run.due.date()}:{number}", number) for number in range(3))
+        run.due.day_of_week()  # type: ignore[union-attr]
+
     with_setting.submit(key, "1")  # type: ignore[arg-type]
     none.submit(id=key)
     none.submit(key, 1)  # type: ignore[call-overload]
@@ -72,13 +82,14 @@ def other_signatures(coordinator: tenure.Coordinator, key: UUID, options: dict[s
     tenure.job(coordinator, "lambda")(lambda run, anything: None).submit(key, [1])
 
     jobs: list[Job] = [none, many, variadic]
+    jobs[0].submit_many([[key, 1, "a"]])
     jobs[0].submit(key, 1, "a", 3, 4, 5, 6, 7)
     precise: Job[Callable[[Run, float], object]] = variadic
     precise.submit(key, "1")  # type: ignore[arg-type]
     JobDriver([none, many])
 
 
-async def awaited(coordinator: tenure.aio.Coordinator) -> bool:
+async def awaited(coordinator: tenure.aio.Coordinator, rows: AsyncIterator[tuple[int, str]]) -> bool:
     @tenure.aio.job(coordinator, "mail")
     async def mail(run: AsyncRun, address: str, copies: int = 1) -> None: ...
 
@@ -86,6 +97,9 @@ async def awaited(coordinator: tenure.aio.Coordinator) -> bool:
     await jobs[0].submit(17)
     await asyncio.create_task(mail.run(17, "ada", 2))
     await mail.submit(17, 2)  # type: ignore[call-overload]
+    await mail.submit_many(rows)
+    await mail.submit_many([(17, "ada", 2)])
+    await mail.submit_many([(17, 2)])  # type: ignore[list-item]
     await mail.run(17)  # type: ignore[call-overload]
     return await mail.submit(17, "ada", delay=60)
 

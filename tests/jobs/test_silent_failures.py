@@ -55,7 +55,7 @@ def test_cancellation_of_another_task_is_an_error_of_the_attempt(
         await (run.step("charge", waits_for_a_cancelled_task) if in_step else waits_for_a_cancelled_task())
 
     state = asyncio.run(job.run("a"))
-    assert (state.state, "CancelledError" in str(state.error)) == ("waiting", True)
+    assert (state.state, "CancelledError" in str(state.error)) == ("in_doubt" if in_step else "waiting", True)
 
 
 def test_cancelled_caller_ends_the_function_and_releases_the_run(tenure_local: tenure.Coordinator) -> None:

@@ -34,7 +34,8 @@ def test_each_id_runs_once_with_its_first_arguments(coordinator: tenure.Coordina
     calls = []
     job = tenure.job(coordinator, "job")(lambda run, text="default": calls.append((run.id, text)))
     job.submit("old", "first")
-    assert job.submit_many(iter([("old", "second"), (17, "first"), ["17", "second"], ("bare",)])) == 2
+    entries: list[Any] = [("old", "second"), (17, "first"), ["17", "second"], ("bare",)]
+    assert job.submit_many(iter(entries)) == 2
     assert job.submit_many([]) == 0
     with job:
         eventually(lambda: len(list(coordinator.jobs.runs("job", state="done"))) == 3, 30)

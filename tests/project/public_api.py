@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import enum
 import importlib
 import inspect
 import pkgutil
 import re
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -19,6 +21,8 @@ SNAPSHOT = Path(__file__).with_suffix(".txt")
 PROTOCOL_METHODS = {
     f"__{name}__" for name in ("call", "enter", "exit", "aenter", "aexit", "iter", "aiter", "await", "len", "getitem")
 }
+# Before Python 3.12, only asyncio recognizes a function that is marked as returning a coroutine.
+is_async = inspect.iscoroutinefunction if sys.version_info >= (3, 12) else asyncio.iscoroutinefunction
 
 
 def is_ours(value: object) -> bool:
@@ -33,7 +37,7 @@ def signature(function: Any) -> str:
 
 
 def describe_function(path: str, function: Any) -> str:
-    return f"{'async ' * inspect.iscoroutinefunction(function)}def {path}{signature(function)}"
+    return f"{'async ' * is_async(function)}def {path}{signature(function)}"
 
 
 def describe_class(path: str, cls: type) -> Iterator[str]:

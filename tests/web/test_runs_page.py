@@ -8,9 +8,11 @@ from pathlib import Path
 import pytest
 
 import tenure
+from tenure.jobs import Run
 from tenure.jobs.model.records import Failure, StoredRun
 from tenure.jobs.storage import JobStorage
 from tenure.runtime.steps import without_loop
+from tests.stores.support_postgresql import DurablePostgres
 from tests.support import eventually
 from tests.web.support import ADMIN, VIEWER, serving
 from tests.web.support_browser import Browser
@@ -23,6 +25,12 @@ FRAMES = '  File "/srv/shop/jobs.py", line 41, in sync_inventory\n  File "/srv/s
 @pytest.fixture
 def site(tmp_path: Path) -> Iterator[Site]:
     with tenure.connect(f"sqlite:///{tmp_path}/own.db") as coordinator, serving(coordinator) as url:
+        yield coordinator, f"{url}/"
+
+
+@pytest.fixture
+def postgresql_site() -> Iterator[Site]:
+    with DurablePostgres().running() as server, tenure.connect(server.url) as coordinator, serving(coordinator) as url:
         yield coordinator, f"{url}/"
 
 
@@ -52,6 +60,44 @@ def test_earlier_traceback_is_two_clicks_away(browser: Browser, site: Site) -> N
     eventually(lambda: "TimeoutError" not in browser.text("main"), 30)
     browser.press("batch-0")
     browser.sees("#details", "Traceback of the last failed attempt", "in parse_row")
+
+
+@pytest.mark.shows("Q22")
+@pytest.mark.parametrize("invoices", [1100, pytest.param(3000, marks=pytest.mark.campaign)])
+def test_last_nights_failures_are_two_clicks_away(browser: Browser, postgresql_site: Site, invoices: int) -> None:
+    coordinator, url = postgresql_site
+
+    @tenure.job(coordinator, "bill", concurrency=16)
+    def bill(run: Run, invoice: int) -> None:
+        if invoice % 20 == 0:
+            raise tenure.Cancel("card_declined")
+        if invoice == 777:
+            raise tenure.NonRetryableError("no such customer")
+
+    @tenure.job(coordinator, "billing", cron="0 2 1 1 *")
+    def billing(run: Run) -> None:
+        bill.submit_many((f"{run.id}:{number}", number) for number in range(invoices))
+
+    # Open runs are listed first.
+    finished = (["failed", "done"], ["failed", "cancelled"])
+    with billing, bill:
+        coordinator.jobs.run_now("billing")
+        eventually(lambda: coordinator.jobs.find("billing", state="done").runs, 120)
+        eventually(lambda: [run.state for run in coordinator.jobs.find("bill", limit=2).runs] in finished, 240)
+    declined = invoices // 20
+    browser.open(url, VIEWER)
+    browser.press("billing")
+    browser.sees("#children", f"{invoices:,} runs of bill, 1 not finished", "1 failed", f"{declined} cancelled")
+    browser.screenshots("children")
+    browser.press("1 failed")
+    browser.sees("main", "Submitted by billing", "1 run found", ":777", "no such customer")
+    browser.press("Cancelled")
+    browser.sees("main", f"{declined} runs found, of which this page shows 50", "card_declined")
+    browser.screenshot("declined")
+    (night,) = coordinator.jobs.find("billing").runs
+    browser.press(f"billing {night.id}")
+    browser.sees("#run-children", f"{declined} cancelled")
+    browser.screenshot("parent")
 
 
 def test_traceback_of_a_retried_step_may_come_from_a_later_attempt(browser: Browser, site: Site) -> None:

@@ -14,14 +14,17 @@ const RUN_FILTERS = {
 // `pages` has the `after` of each page up to the current one.
 const finder = { state: "", filters: null, pages: [""], query: null, answer: null };
 
-async function findRuns(name) {
-  const isNew = app.place !== route().slice(0, 3).join("/");
-  if (isNew) finder.state = "";
+// A link to the children of a run also gives a state, the start of their ids, and the parent's job and id.
+async function findRuns(name, state, prefix, parentJob, parent) {
+  const isNew = app.place !== route().join("/");
+  if (isNew) finder.state = state;
   const filters = String(
     new URLSearchParams({
       name,
       state: finder.state,
-      prefix: isNew ? "" : get("run-search")?.value.trim() ?? "",
+      prefix: (!isNew && get("run-search")?.value.trim()) || prefix,
+      parent_job: parentJob,
+      parent,
     }),
   );
   if (isNew || finder.filters !== filters) Object.assign(finder, { filters, pages: [""] });
@@ -51,8 +54,23 @@ function foundRow(run, named) {
   );
 }
 
-async function runsTab(name = "") {
-  const { runs, next, complete } = await findRuns(name);
+function matchesNote({ runs, next, complete, counts }) {
+  if (!complete) {
+    return h(
+      "p.note",
+      { id: "incomplete" },
+      "There may be more matches, because there are too many runs to search. Type more characters of the id.",
+    );
+  }
+  if (!counts) return next && runs.length > 0 && h("p.note", "There may be more matches on the next page.");
+  const total = finder.state ? counts[finder.state] ?? 0 : Object.values(counts).reduce((sum, each) => sum + each, 0);
+  const shown = total > runs.length ? `, of which this page shows ${runs.length}` : "";
+  return total > 0 && h("p.note", { id: "matches" }, `${plural(total, "run")} found${shown}.`);
+}
+
+async function runsTab(name = "", state = "", prefix = "", parentJob = "", parent = "") {
+  const answer = await findRuns(name, state, prefix, parentJob, parent);
+  const { runs, next } = answer;
   const change = (work) => () => {
     work();
     pollIn(0);
@@ -74,7 +92,12 @@ async function runsTab(name = "") {
         h(
           "div",
           h("h1", `Runs of ${name || "all jobs"}`),
-          h("p.soft", "Open and finished, as far as the backend keeps them"),
+          h(
+            "p.soft",
+            parent
+              ? ["Submitted by ", h("a", { href: link("jobs", parentJob, parent) }, `${parentJob} ${parent}`)]
+              : "Open and finished, as far as the backend keeps them",
+          ),
         ),
         h(
           "div.actions",
@@ -88,6 +111,7 @@ async function runsTab(name = "") {
         ),
       ),
       h("div.filters", { id: "run-filters", role: "group", "aria-label": "Show" }, filters),
+      matchesNote(answer),
       h(
         "div.card.runs",
         { id: "run-list" },
@@ -100,12 +124,6 @@ async function runsTab(name = "") {
           : next
           ? empty("No match on this page", "There may be some on the next.")
           : empty("No run matches", "Change the search or the filter."),
-      ),
-      !complete &&
-      h(
-        "p.note",
-        { id: "incomplete" },
-        "Only some of the ids that start like this were searched. Type more characters.",
       ),
       (next || finder.pages.length > 1) &&
       h(

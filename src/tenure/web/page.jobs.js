@@ -57,7 +57,8 @@ function jobCommand(question, body, done) {
 function jobActions(job) {
   const { name } = job;
   const begun = job.kind === "job"
-    ? "Submitted runs wait, and those that have already started continue."
+    ? "Submitted runs wait, and those that have already started continue. " +
+      "If this job submits the runs of another, or the other way around, pause that one too."
     : "A run that has already started continues.";
   const pause = {
     title: `Pause ${name}?`,
@@ -475,7 +476,72 @@ function runsTable(job, id, runs) {
 
 const valueBox = (text) => (given(text) ? h("code.value", text) : h("small", "Only admins can see this value."));
 
+// Counting children can take seconds, so the page does not wait for it, and shows the last answer meanwhile.
+const childCounts = new Map();
+const PARENTS_KEPT = 100;
+
+function childrenOf(name, id) {
+  const query = String(new URLSearchParams({ name, run: id }));
+  const known = childCounts.get(query) ?? { children: [], error: null, reading: false };
+  if (childCounts.size > PARENTS_KEPT) childCounts.clear();
+  childCounts.set(query, known);
+  if (!known.reading) {
+    known.reading = true;
+    callApi(`api/children?${query}`).then(
+      ({ children }) => ({ children, error: null }),
+      (error) => ({ children: [], error: error.message }),
+    ).then((answer) => {
+      const changed = JSON.stringify([answer.children, answer.error]) !== JSON.stringify([known.children, known.error]);
+      Object.assign(known, answer, { reading: false });
+      if (changed) pollIn(0);
+    });
+  }
+  return known;
+}
+
+function childrenList(name, id) {
+  const { children, error } = childrenOf(name, id);
+  const rows = children.map(({ job, prefix, counts, complete, notes }) => {
+    const total = Object.values(counts).reduce((sum, count) => sum + count, 0);
+    const open = total - (counts.done ?? 0) - (counts.cancelled ?? 0);
+    const outcome = !complete || !total ? "" : open ? `, ${number(open)} not finished` : ", all finished";
+    return h(
+      "li",
+      { "data-key": job },
+      h(
+        "p",
+        `${complete ? "" : "At least "}${plural(total, "run")} of `,
+        h("a.name", { href: link("jobs", job) }, job),
+        outcome,
+      ),
+      h(
+        "div.actions",
+        Object.entries(counts).map(([state, count]) => {
+          const [label, ...looks] = badgeFor(state);
+          const href = link("runs", job, state, prefix, name, id);
+          return h("a", { href }, badge([`${number(count)} ${label.toLowerCase()}`, ...looks]));
+        }),
+      ),
+      notes.map((note) => h("p.soft", note)),
+    );
+  });
+  if (error && !app.overview.outage) return h("p.soft", `The runs that it has submitted cannot be counted. ${error}`);
+  return rows.length > 0 && h("ul.children", rows);
+}
+
+function childrenSection({ name, latest }) {
+  const list = latest && childrenList(name, latest);
+  return list &&
+    h(
+      "section",
+      { id: "children" },
+      h("h2", "Submitted by the latest run", h("span", h("a", { href: link("jobs", name, latest) }, latest))),
+      h("div.card.padded", list),
+    );
+}
+
 function runSheet(job, run) {
+  const children = run.has_children && childrenList(job.name, run.id);
   const attempts = rowsOf("li", run.failures, (failure) =>
     h(
       "li",
@@ -547,6 +613,7 @@ function runSheet(job, run) {
       ],
       ["Version", run.version],
     ]),
+    children && [h("h3", "Submitted runs"), h("div", { id: "run-children" }, children)],
     run.not_kept && h("p.soft", { id: "not-kept" }, run.not_kept),
     run.args.length > 0 &&
     [h("h3", "Arguments"), h("div", { id: "arguments" }, (app.admin ? run.args : [null]).map(valueBox))],
@@ -686,6 +753,7 @@ async function jobTab(name, id) {
       ),
     ),
     problemList(job.problems.map((each) => jobProblem(job, each)), false),
+    childrenSection(job),
     h(
       "div.card.padded.large",
       { id: "job-facts" },

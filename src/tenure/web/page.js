@@ -106,7 +106,7 @@ function unreadablePage() {
 // A page that describes an outage itself is `live`. Any other page is marked as out of date during one.
 function showTab({ main, sheet, closed, live }) {
   app.live = live;
-  const place = route().slice(0, { leases: 1, runs: 3 }[route()[0]] ?? 2).join("/");
+  const place = route().slice(0, { leases: 1, runs: Infinity }[route()[0]] ?? 2).join("/");
   if (app.place !== place) {
     get("main").replaceChildren();
     if (given(app.place)) {
@@ -131,7 +131,7 @@ function showTab({ main, sheet, closed, live }) {
 
 async function poll() {
   const mine = turn;
-  const [tab, name, id] = route();
+  const [tab, ...parts] = route();
   try {
     const overview = await callApi("api/overview");
     Object.assign(app, { overview, admin: overview.role === "admin", now: overview.at, readAt: null });
@@ -141,7 +141,7 @@ async function poll() {
       if (outage && !overview.outage && mine === turn) pollIn(0);
     };
     const watching = setInterval(() => callApi("api/overview").then(restart, () => {}), 2 * EVERY_MS);
-    const view = await PAGES[tab](name, id).catch((error) => {
+    const view = await PAGES[tab](...parts).catch((error) => {
       if (!overview.outage) throw error;
       return unreadablePage();
     }).finally(() => clearInterval(watching));

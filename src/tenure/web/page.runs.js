@@ -32,10 +32,12 @@ function bulkButton(label, filter, pastTense, question, body) {
   return button(label, () =>
     callApi(`api/selection?${new URLSearchParams(filter)}`).then(({ runs, workers }) => {
       if (!runs.length) return notify("No runs match anymore.");
-      return confirmThen(question(plural(runs.length, "run"), workers), async () =>
-        sendBatches(filter.name, runs, body(), pastTense));
-    }, (error) =>
-      notify(error.message)));
+      return confirmThen(question(plural(runs.length, "run"), workers), async () => {
+        const command = body();
+        // Workers begin with the oldest run, and would otherwise win many of the races for it.
+        return sendBatches(filter.name, command.command === "cancel" ? [...runs].reverse() : runs, command, pastTense);
+      });
+    }, (error) => notify(error.message)));
 }
 
 function cancelAll(filter) {

@@ -25,7 +25,9 @@ from tests.jobs.support_schedules import problem_ids
 
 def night(fake: FakeCoordinator, count: int, function: Callable[[Run], object], **options: Any) -> JobDriver:
     child = tenure.job(fake, "bill", **options)(function)
-    parent = tenure.job(fake, "billing")(lambda run: child.submit_many((number,) for number in range(count)))
+    parent = tenure.job(fake, "billing", cron="@yearly")(
+        lambda run: child.submit_many((number,) for number in range(count))
+    )
     return JobDriver([parent, child], raise_errors=False)
 
 
@@ -87,6 +89,9 @@ def test_outage_is_logged_for_only_a_few_runs(
     attempts = 2 if event == "waiting" else 1
     with night(tenure_fake, FAILURES_LOGGED_MAX + excess, bill, max_attempts=attempts, on_error=on_error) as driver:
         driver.run("monday")
+        if event == "in_doubt":
+            # The circuit breaker delays the further runs.
+            driver.advance(60)
     logged = [each for each in caplog.records if each.getMessage().startswith((f"job.{event} ", "job.failing "))]
     assert [each.levelno > logging.DEBUG for each in logged] == [True] * FAILURES_LOGGED_MAX + [False] * excess
     assert logged[0].exc_info

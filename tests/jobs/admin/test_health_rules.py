@@ -8,13 +8,14 @@ from typing import Any
 
 import pytest
 
-from tenure.jobs.admin.health import BACKLOG_MAX_S, findings
-from tenure.jobs.admin.status import RECORDS_READ, JobStatus
+from tenure.jobs.admin.health import findings
+from tenure.jobs.admin.status import JobStatus
 from tenure.jobs.model.records import (
     Control,
     Cursor,
     Execution,
     JobHistory,
+    Origin,
     Owner,
     Pause,
     Registration,
@@ -30,6 +31,7 @@ pytestmark = pytest.mark.shows("L19")
 NOW = 1_000_000.0
 OWNER = Owner("worker", 1)
 WORKER = WorkerRecord(OWNER, "web-1", {"job": 1})
+SLOWED = replace(WORKER, slowed=["job"])
 JOB = Registration("job", "job")
 SCHEDULE = replace(JOB, times="every 10 s")
 PAUSED = Control([Pause(1)])
@@ -59,17 +61,13 @@ def waiting(**work: Any) -> StoredRun:
     return ready(1, state="waiting", wake_at=NOW + 1, error="OSError: down", work=Work(**work))
 
 
-def child(age: float, **fields: Any) -> StoredRun:
-    return ready(age, parent="job/run/parent/a", **fields)
+def child(age: float, deadline: float = NOW + 1, **fields: Any) -> StoredRun:
+    return ready(age, parent="job/run/parent/a", origin=Origin(deadline=deadline), **fields)
 
 
 def due_again(age: float, **work: Any) -> StoredRun:
-    """Return a child whose next attempt has been waiting behind the backlog."""
+    """Return a child whose next attempt has been waiting behind those of other children."""
     return child(age, state="waiting", wake_at=NOW - age, work=Work(**work))
-
-
-def failed_once(count: int) -> list[StoredRun]:
-    return [due_again(9000, attempts=1, failing_since=NOW - 9000)] * count
 
 
 def schedule(due: float, *runs: StoredRun, about: Registration = SCHEDULE, **facts: Any) -> JobStatus:
@@ -110,11 +108,15 @@ CASES: dict[str, tuple[JobStatus, dict[str, str]]] = {
     "children between two runs": (job(child(9000), history=finished(599, None)), {}),
     "children that stand still": (job(child(9000), history=finished(601, None)), {"overdue": "not starting runs"}),
     "children behind a hung one": (job(child(9000), running(601)), {"overdue": "busy", "too_long": "601 s"}),
-    "children that take a day": (job(child(BACKLOG_MAX_S), running(1)), {}),
-    "children that take longer": (job(child(BACKLOG_MAX_S + 1), running(1)), {"overdue": "Add workers"}),
-    "children that may take longer": (job(child(90_000), running(1), about=replace(JOB, late_after=90_000)), {}),
-    "a few children that failed once": (job(*failed_once(RECORDS_READ - 1), history=finished(1, None)), {}),
-    "many that failed once": (job(*failed_once(RECORDS_READ), history=finished(1, None)), {"retrying": "100 runs"}),
+    "children just past their deadline": (job(child(9000, NOW - 599), running(1)), {}),
+    "children long past their deadline": (job(child(9000, NOW - 601), running(1)), {"overdue": "Add workers"}),
+    "children without a deadline": (job(child(601, 0.0), running(1)), {"overdue": "must cover its whole list"}),
+    "children behind a circuit breaker": (job(child(9000), workers=[SLOWED]), {}),
+    "late behind a circuit breaker": (job(ready(601), workers=[SLOWED]), {"overdue": "circuit breaker"}),
+    "doubts that opened a circuit breaker": (
+        job(ready(1, state="in_doubt"), workers=[WORKER, SLOWED]),
+        {"in_doubt": "slowed down on 1 worker"},
+    ),
     "child that found no slot": (job(due_again(9000, no_slot_since=NOW - 9000), history=finished(1, None)), {}),
     "children that find no slot": (job(due_again(9000, no_slot_since=NOW - 9000), running(1)), {"overdue": "Limit"}),
     "child that keeps failing alone": (

@@ -73,9 +73,10 @@ def test_timeout_fails_the_attempt_with_the_stack_and_a_late_result_resolves_the
         lambda run: results.append(run.step("mail", hang.in_the_service))
     )
     state = hang.time_out(tenure_fake, lambda: job.run("a"))
-    assert (state.state, state.error) == ("waiting", "TimeoutError: the call took longer than the job's timeout of 5 s")
+    error = "TimeoutError: the call took longer than the job's timeout of 5 s"
+    assert (state.state, state.error) == ("in_doubt", f"step 'mail' may or may not have happened. Cause: {error}")
+    assert [each.error for each in state.failures] == [error]
     assert "in in_the_service" in state.traceback
-    assert job.run("a").state == "in_doubt"
     hang.over.set()
     eventually(lambda: states(tenure_fake) == {"a": "ready"})
     assert (job.run("a").state, results) == ("done", ["late"])

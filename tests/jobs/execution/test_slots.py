@@ -70,6 +70,23 @@ def test_run_that_was_claimed_ahead_obeys_a_pause_and_loses_no_attempt(blocked: 
     assert blocked.started == [("a", 1), ("b", 1), ("c", 1)]
 
 
+def test_run_that_was_claimed_ahead_does_not_start_once_it_is_cancelled(
+    blocked: Blocked, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    noticed, recheck = threading.Event(), Claim.recheck
+
+    def notice(claim: Claim) -> None:
+        recheck(claim)
+        noticed.set()
+
+    monkeypatch.setattr(Claim, "recheck", notice)
+    blocked.coordinator.jobs.cancel("job", "b")
+    assert noticed.wait(20)
+    blocked.go.set()
+    blocked.until()
+    assert blocked.started == [("a", 1), ("c", 1)]
+
+
 def test_run_that_was_claimed_behind_a_slow_one_goes_to_another_worker(monkeypatch: pytest.MonkeyPatch) -> None:
     claimed, real = threading.Event(), slots.Slot.wait
 

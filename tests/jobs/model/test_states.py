@@ -118,14 +118,15 @@ def test_ready_at_in_every_state() -> None:
     ("attempts", "call_age", "state", "wake_at"),
     [
         (1, None, "waiting", NOW + 10),
-        (2, 95, "waiting", NOW + 20),
+        (2, 89, "waiting", NOW + 20),
+        (2, 91, "in_doubt", None),
         (3, None, "failed", None),
         (3, 89, "failed", None),
         (3, 91, "in_doubt", None),
         (3, -91, "in_doubt", None),
     ],
 )
-def test_last_failed_attempt_leaves_a_doubt_only_if_its_key_has_expired(
+def test_failed_attempt_leaves_a_doubt_only_if_its_key_has_expired(
     attempts: int, call_age: int | None, state: State, wake_at: float | None
 ) -> None:
     run = run_in("running", attempts)

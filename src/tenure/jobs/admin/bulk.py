@@ -10,6 +10,8 @@ from tenure.runtime.errors import CoordinationError, Indeterminate, Unavailable
 
 # After this many consecutive outage errors, the remaining runs are skipped to avoid waiting for a timeout on each one.
 CONSECUTIVE_OUTAGES_MAX: Final = 32
+# This many commands are in progress at once, so that the backend sends their requests in batches.
+CONCURRENT_COMMANDS: Final = 256
 
 
 async def for_runs(
@@ -18,7 +20,7 @@ async def for_runs(
     command: Callable[[str], Awaitable[object]],
     progress: Callable[[int], object] = lambda count: None,
 ) -> dict[str, CoordinationError]:
-    """Call ``command`` for each run id, several at a time, and return the errors by id.
+    """Call ``command`` for each run id, in order and many at a time, and return the errors by id.
 
     An error for one run does not stop the others.
     """
@@ -40,5 +42,5 @@ async def for_runs(
         handled += 1
         progress(handled)
 
-    await storage.for_each(ids, run_command)
+    await storage.for_each(ids, run_command, CONCURRENT_COMMANDS)
     return {id: errors[id] for id in ids if id in errors}

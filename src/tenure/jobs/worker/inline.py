@@ -28,7 +28,7 @@ class InlineWorker:
         self._storage = job.io
         self.attempts = 0
         self._worker: Worker | None = None
-        self._advertised: str | None = None
+        self._record: WorkerRecord | None = None
         self._registered = False
         self._sweep_at = math.inf
         self._waiting_since_ms = ms_of(job.storage.earliest())
@@ -52,11 +52,19 @@ class InlineWorker:
             assert lease is not None
             lease.lost.on_set(lease._release_soon)
             self._worker = Worker(lease, direct=True, listener=self._listener)
-            await storage.advertise(WorkerRecord(owner_of(lease), lease.node_id, {job.name: job.options.version}))
-            previous, self._advertised = self._advertised, lease.name
-            if previous is not None:
-                await storage.remove_worker(previous)
+        await self._advertise(self._worker)
         return self._worker
+
+    async def _advertise(self, worker: Worker) -> None:
+        """Update the worker's record, and delete that of its previous lease."""
+        job = self._job
+        record = WorkerRecord(owner_of(worker.lease), worker.lease.node_id, {job.name: job.options.version})
+        record.slowed = [job.name] if job.local.breaker.is_open else []
+        if record != (previous := self._record):
+            await self._storage.advertise(record)
+            self._record = record
+            if previous is not None and previous.lease != record.lease:
+                await self._storage.remove_worker(previous.lease.name)
 
     def stop(self) -> None:
         """Release the worker lease, which also ends all of its claims."""
@@ -89,6 +97,8 @@ class InlineWorker:
         storage = self._storage
         if job.local.stopping.is_set():
             return math.inf
+        if pause_s := job.local.breaker.pause_s(storage.monotonic()):
+            return storage.now() + pause_s
         await storage.refresh_controls()
         await rescue_all(storage, worker, queues.of_state("running", job.name))
         await capacity.recheck(storage)

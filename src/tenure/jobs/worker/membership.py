@@ -167,6 +167,8 @@ class WorkerMembership:
                 record.saturated[job.name] = job.local.abandoned.limit
             elif served.registered is not None:
                 record.jobs[job.name] = max(job.options.version, record.jobs.get(job.name, 0))
+            if job.local.breaker.is_open:
+                record.slowed.append(job.name)
         if record == (before := self.record):
             return False
         record.revision = before.revision if before else 0

@@ -1,0 +1,219 @@
+"""Tests the order, the lateness and the outcome of the runs that a scheduled job submits."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import sys
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+import tenure
+from tenure.jobs import AsyncRun, Job, Run, sweep
+from tenure.jobs.admin import search
+from tenure.jobs.admin.children import Children, read_children
+from tenure.jobs.attempt.parent import CHILD_JOBS_MAX, DEADLINE_MAX_S
+from tenure.jobs.storage import JobStorage
+from tenure.runtime.steps import without_loop
+from tenure.testing import FakeCoordinator, JobDriver
+from tests.jobs.support_jobs import DAY, crash, kill, stored, sweep_now
+from tests.jobs.support_schedules import problem_ids
+
+
+def parent_of(fake: FakeCoordinator, child: Job, ids: Callable[[Run], list[str]], **options: Any) -> Job:
+    return tenure.job(fake, "job", **options)(lambda run: child.submit_many((id,) for id in ids(run)))
+
+
+def work(*jobs: Job, seconds: float = 0) -> None:
+    with JobDriver(jobs, raise_errors=False) as driver:
+        driver.advance(seconds)
+
+
+def children(fake: FakeCoordinator, id: str = "a") -> list[Children]:
+    storage = JobStorage(fake)
+    parent = without_loop(storage.find("job", id))
+    assert parent is not None
+    return without_loop(read_children(storage, parent))
+
+
+# Deadlines.
+
+
+@pytest.mark.shows("Q16")
+def test_single_runs_and_retries_go_before_the_list(tenure_fake: FakeCoordinator) -> None:
+    started = []
+
+    @tenure.job(tenure_fake, "mail", backoff=(1, 1))
+    def mail(run: Run) -> None:
+        started.append(run.id)
+        tenure_fake.clock.advance(1)
+        assert started != ["z"]
+        if run.id == "y":
+            tenure_fake.jobs.retry("mail", "v")
+
+    parent_of(tenure_fake, mail, lambda run: list("zyxwv"), cron="@yearly").run("a")
+    work(mail)
+    assert started == list("zyvzxw")
+    parent_of(tenure_fake, mail, lambda run: ["child"], cron="@yearly").run("b")
+    tenure_fake.clock.advance(1)
+    mail.submit("single")
+    work(mail)
+    assert started[-2:] == ["single", "child"]
+
+
+@pytest.mark.parametrize("every", [60, 366 * DAY])
+def test_deadline_is_the_next_scheduled_time_and_is_inherited(tenure_fake: FakeCoordinator, every: float) -> None:
+    last = tenure.job(tenure_fake, "job")(print)
+    middle = tenure.job(tenure_fake, "middle")(lambda run: last.submit(run.id))
+    tenure.job(tenure_fake, "first", every=every)(lambda run: middle.submit("scheduled")).run("a")
+    middle.submit("unscheduled")
+    work(middle)
+    now = JobStorage(tenure_fake).now()
+    expected = min((now // every + 1) * every, now + DEADLINE_MAX_S)
+    deadlines = [stored(tenure_fake, id).origin.deadline for id in ("scheduled", "unscheduled")]
+    assert deadlines == [pytest.approx(expected, abs=0.01, rel=0), 0]
+
+
+@pytest.mark.shows("Q15")
+def test_children_of_a_poller_that_fall_behind_are_overdue(tenure_fake: FakeCoordinator) -> None:
+    seen = []
+
+    @tenure.job(tenure_fake, "mail", late_after=10)
+    def mail(run: Run) -> None:
+        tenure_fake.clock.advance(5)
+        seen.append("mail:overdue" in problem_ids(tenure_fake))
+
+    parent_of(tenure_fake, mail, lambda run: list("abcd"), every=2).run("a")
+    work(mail)
+    assert seen == [False, False, True, False]
+
+
+@pytest.mark.shows("Q19")
+def test_second_list_behind_a_paused_job_is_reported(tenure_fake: FakeCoordinator) -> None:
+    mail = tenure.job(tenure_fake, "mail")(print)
+    parent = parent_of(tenure_fake, mail, lambda run: [f"{run.id}:{number}" for number in range(150)], every=3600)
+    with JobDriver([parent, mail]) as driver:
+        tenure_fake.jobs.pause("mail")
+        driver.advance(3600)
+        assert problem_ids(tenure_fake) == []
+        driver.advance(3600)
+        (problem,) = tenure_fake.jobs.problems()
+        assert (problem.id, "job keeps submitting" in problem.message) == ("mail:overdue", True)
+        tenure_fake.jobs.pause("job")
+        assert problem_ids(tenure_fake) == []
+
+
+# Submissions that nobody awaits.
+
+
+@pytest.mark.shows("Q17")
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+@pytest.mark.parametrize("declare", [tenure.job, tenure.scheduled])
+@pytest.mark.parametrize("method", ["submit", "submit_many", "run"])
+def test_submission_that_is_not_awaited_fails_the_parent(
+    tenure_fake: FakeCoordinator, declare: Any, method: str
+) -> None:
+    mail = tenure.aio.job(tenure_fake.aio, "mail")(lambda run: asyncio.sleep(0))
+
+    def forgetful(_: object) -> None:
+        getattr(mail, method)([("a",)] if method == "submit_many" else "a")
+
+    work(declare(tenure_fake, "job", every=60)(forgetful), seconds=60)
+    (problem,) = tenure_fake.jobs.problems()
+    assert (problem.id, "without awaiting a submission" in problem.message) == ("job:failed", True)
+
+
+def test_awaited_submissions_complete_the_parent(tenure_fake: FakeCoordinator) -> None:
+    mail = tenure.aio.job(tenure_fake.aio, "mail")(lambda run: asyncio.sleep(0))
+
+    @tenure.aio.job(tenure_fake.aio, "job")
+    async def parent(run: AsyncRun) -> None:
+        await asyncio.gather(mail.submit("1"), mail.submit_many([("2",)]))
+
+    assert asyncio.run(parent.run("a")).state == "done"
+    assert children(tenure_fake)[0].counts == {"ready": 2}
+    # Starlette's background tasks only await a function that passes this check.
+    assert (inspect if sys.version_info >= (3, 12) else asyncio).iscoroutinefunction(mail.submit)
+
+
+# Outcomes.
+
+
+def outcome(run: Run) -> None:
+    if "bad" in run.id:
+        raise tenure.NonRetryableError("no")
+
+
+@pytest.mark.shows("Q22")
+@pytest.mark.parametrize(("id", "prefix"), [("{run}:{customer}", "a:"), ("{customer}@{run}", "")])
+def test_children_are_counted_whatever_their_ids(tenure_fake: FakeCoordinator, id: str, prefix: str) -> None:
+    mail = tenure.job(tenure_fake, "mail")(outcome)
+    customers = ("ada", "bad", "eve")
+    parent = parent_of(tenure_fake, mail, lambda run: [id.format(run=run.id, customer=each) for each in customers])
+    parent.run("a")
+    parent.run("b")
+    mail.submit("a:single")
+    work(mail)
+    assert children(tenure_fake) == [Children("mail", prefix, {"failed": 1, "done": 2}, True, 0, 0)]
+
+
+def test_children_of_an_attempt_that_crashed_are_counted(tenure_fake: FakeCoordinator) -> None:
+    mail = tenure.job(tenure_fake, "mail")(print)
+
+    @tenure.job(tenure_fake, "job")
+    def parent(run: Run) -> None:
+        mail.submit_many([("first",), ("second",)][run.attempt - 1 :])
+        if run.attempt == 1:
+            kill("")
+
+    crash(parent)
+    work(parent)
+    assert children(tenure_fake) == [Children("mail", "", {"ready": 2}, True, 0, 0)]
+
+
+@pytest.mark.parametrize(("read_max", "complete"), [(3, True), (2, False)])
+def test_counts_say_when_they_are_not_exact(
+    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch, read_max: int, complete: bool
+) -> None:
+    monkeypatch.setattr(search, "SURVEY_MAX", read_max)
+    parent_of(tenure_fake, tenure.job(tenure_fake, "mail")(print), lambda run: list("xyz")).run("a")
+    (found,) = children(tenure_fake)
+    assert (found.complete, "There may be more" in "".join(found.notes())) == (complete, not complete)
+
+
+@pytest.mark.parametrize("excess", [0, 1])
+def test_parent_remembers_a_limited_number_of_jobs(tenure_fake: FakeCoordinator, excess: int) -> None:
+    jobs = [tenure.job(tenure_fake, f"mail-{number}")(print) for number in range(CHILD_JOBS_MAX + excess)]
+    tenure.job(tenure_fake, "job")(lambda run: [job.submit("a") for job in jobs]).run("a")
+    assert [each.job for each in children(tenure_fake)] == [job.name for job in jobs[:CHILD_JOBS_MAX]]
+
+
+@pytest.mark.shows("Q21")
+@pytest.mark.parametrize("details_kept", [0, 1000])
+def test_extra_run_repeats_nobody_within_its_period_and_says_so(
+    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, details_kept: int
+) -> None:
+    monkeypatch.setattr(sweep, "DETAILS_KEPT", details_kept)
+    sent: list[str] = []
+    mail = tenure.job(tenure_fake, "mail", retention=10)(lambda run: sent.append(run.id))
+    parent = parent_of(tenure_fake, mail, lambda run: [f"{run.due.timestamp() // 600}:{n}" for n in "12"], every=600)
+
+    def latest() -> str:
+        return tenure_fake.jobs.find("job").runs[-1].id
+
+    with JobDriver([parent, mail]) as driver:
+        driver.advance(601 - driver.now().timestamp() % 600)
+        first = latest()
+        driver.advance(300)
+        sweep_now(mail)
+        sweep_now(mail)
+        tenure_fake.jobs.run_now("job")
+        driver.advance(1)
+        assert (len(sent), children(tenure_fake, latest())[0].existing) == (2, 2)
+        assert "job.ids_in_use name=mail parent=job listed=2 new=0" in caplog.text
+        driver.advance(300)
+        sweep_now(mail)
+        (found,) = children(tenure_fake, first)
+        assert (found.counts, found.missing, len(sent)) == ({}, 2, 4)
