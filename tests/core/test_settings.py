@@ -47,6 +47,13 @@ def node_of(**arguments: Any) -> tuple[Any, ...]:
     return replace(config, secrets=None), config.secrets.of_role("peer"), *others
 
 
+def test_store_in_an_argument_ignores_the_secret_of_the_nodes_in_the_environment() -> None:
+    Path("secret").write_text("5e" * 16)
+    export(connect=ADDRESS, secret_file="secret")
+    with tenure.connect(STORE) as coordinator:
+        assert coordinator.promises.store == "sqlite"
+
+
 @pytest.mark.quick
 @pytest.mark.shows("P12")
 def test_each_argument_of_join_comes_from_its_variable() -> None:
