@@ -4,7 +4,7 @@ import os
 import time
 from contextlib import contextmanager
 from datetime import datetime, timedelta, timezone
-from smtplib import SMTPConnectError, SMTPDataError, SMTPRecipientsRefused, SMTPSenderRefused
+from smtplib import SMTPConnectError
 
 from stage import run, sql, three_workers
 
@@ -35,8 +35,8 @@ def deliver(user, subject, key):
 def send(run, user, subject):
     # Connect before the step, because errors outside a step are always safe to retry.
     with connect() as sendmail:
-        refused = (SMTPSenderRefused, SMTPRecipientsRefused, SMTPDataError)
-        run.step("mail", lambda key: sendmail(user, subject, key), retry_on=refused)
+        # With a real server, call this through the helper in docs/jobs/retries.md, which handles refusals.
+        run.step("mail", lambda key: sendmail(user, subject, key))
 
 
 def work():

@@ -76,6 +76,11 @@ def examples(name: str) -> dict[str, str]:
     return dict(EXAMPLE.findall(read(name)))
 
 
+def mail_helper() -> dict[str, str]:
+    """Return the file that every printed program needs if it sends mail."""
+    return {"mailer.py": examples("docs/jobs/retries.md")["mailer"]}
+
+
 def rows(name: str, heading: str = "") -> list[list[str]]:
     """Return the body rows of a page's tables, or only of the tables under ``heading``."""
     text = read(name).partition(heading)[2].partition("\n## ")[0] if heading else read(name)

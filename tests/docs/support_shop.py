@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import tenure
+from tests.docs.markdown import mail_helper
 from tests.docs.support_terminals import Reader, Terminal
 from tests.support import eventually
 from tests.support.nodes import NodeGroup
@@ -76,5 +77,6 @@ def open_shop(directory: Path, program: str, customers: int) -> Iterator[Shop]:
         ) as reader,
     ):
         reader.save("shop.py", CONFIGURE_STRIPE + SHOP)
+        reader.save("mailer.py", mail_helper()["mailer.py"])
         reader.save("orders.py", program)
         yield Shop([f"cus_{number:03}" for number in range(1, customers + 1)], reader, coordinator, stripe, mail)

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.markdown import examples, typed
+from tests.docs.markdown import examples, mail_helper, typed
 from tests.docs.support_terminals import Reader, Terminal, the_one_of
 from tests.support import eventually
 
@@ -202,6 +202,7 @@ def test_flask_readiness_view_waits_for_a_migration(tmp_path: Path) -> None:
     files = examples("docs/integrations/flask.md")
     with Reader(tmp_path, TENURE_CONNECT="sqlite:///tenure.db") as reader:
         reader.save("shop.py", files["shop"] + PENDING_MIGRATION.format(decorator="jobs.migration"))
+        reader.save("mailer.py", mail_helper()["mailer.py"])
         reader.save("wsgi.py", files["ready"] + files["wsgi"])
         start_server(reader, 1, "exec gunicorn wsgi")
         check_readiness_follows_the_migration(reader, "readyz")

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.markdown import examples
+from tests.docs.markdown import examples, mail_helper
 from tests.integrations.support import Servers
 
 pytest.importorskip("django")
@@ -44,6 +44,7 @@ def project(tmp_path: Path) -> Path:
         (package / "__init__.py").touch()
     (tmp_path / "shop" / "__init__.py").write_text("urlpatterns = []\n")
     (tmp_path / "settings.py").write_text(SETTINGS)
+    (tmp_path / "mailer.py").write_text(mail_helper()["mailer.py"])
     (tmp_path / "wsgi.py").write_text(FILES["wsgi"])
     (tmp_path / "shop" / "jobs.py").write_text(FILES["jobs"])
     (tmp_path / "shop" / "tests.py").write_text(FILES["tests"])

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.markdown import examples, typed
+from tests.docs.markdown import examples, mail_helper, typed
 from tests.integrations.support import Servers, with_pid_output
 from tests.support import eventually
 from tests.support.nodes import NodeGroup, free_ports
@@ -22,7 +22,7 @@ pytest.importorskip("uvicorn")
 pytest.importorskip("uvicorn_worker")
 httpx = pytest.importorskip("httpx")
 
-FILES = {f"{name}.py": text for name, text in examples("docs/integrations/fastapi.md").items()}
+FILES = {f"{name}.py": text for name, text in examples("docs/integrations/fastapi.md").items()} | mail_helper()
 
 
 def status(url: str) -> int:

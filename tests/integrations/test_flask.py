@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.markdown import examples, typed
+from tests.docs.markdown import examples, mail_helper, typed
 from tests.integrations.support import PRINT_IF_WORKING, Servers, with_pid_output
 from tests.support import eventually
 from tests.support.nodes import free_ports
@@ -18,7 +18,7 @@ from tests.testing.support_plugin import run_pytest
 pytest.importorskip("flask")
 httpx = pytest.importorskip("httpx")
 
-FILES = {f"{name}.py": text for name, text in examples("docs/integrations/flask.md").items()}
+FILES = {f"{name}.py": text for name, text in examples("docs/integrations/flask.md").items()} | mail_helper()
 QUICK = {
     **FILES,
     "shop.py": with_pid_output(FILES["shop.py"]),

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import tenure
-from tests.docs.markdown import examples
+from tests.docs.markdown import examples, mail_helper
 from tests.integrations.support import Servers
 from tests.jobs.support_lost_writes import until
 from tests.stores.support_postgresql import DurablePostgres, disconnect, promote
@@ -47,7 +47,9 @@ def test_failover_neither_repeats_nor_loses_a_mail(tmp_path: Path, parent: str) 
         mail.start()
         url = f"postgresql://shop@127.0.0.1:{primary.port},127.0.0.1:{standby.port}/postgres?grace=10"
         with (
-            Servers(tmp_path, {"shop.py": PROGRAM}, MAIL_SERVER=mail.address, TENURE_CONNECT=url) as servers,
+            Servers(
+                tmp_path, {"shop.py": PROGRAM, **mail_helper()}, MAIL_SERVER=mail.address, TENURE_CONNECT=url
+            ) as servers,
             tenure.connect(url) as coordinator,
         ):
             jobs = coordinator.jobs

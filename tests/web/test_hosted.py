@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 import tenure
-from tests.docs.markdown import examples
+from tests.docs.markdown import examples, mail_helper
 from tests.integrations.support import Servers
 from tests.support import eventually
 from tests.support.nodes import free_ports
@@ -285,7 +285,7 @@ def test_superuser_logs_in_to_django_and_presses_a_button(browser: Browser, tmp_
 
 def test_admin_logs_in_to_the_first_fastapi_example(browser: Browser, tmp_path: Path) -> None:
     pytest.importorskip("fastapi")
-    port, files = free_ports(1)[0], {"shop.py": examples("docs/integrations/fastapi.md")["shop"]}
+    port, files = free_ports(1)[0], {"shop.py": examples("docs/integrations/fastapi.md")["shop"], **mail_helper()}
     url = f"http://127.0.0.1:{port}/tenure/"
     variables = {"TENURE_CONNECT": "sqlite:///tenure.db", "TENURE_ADMIN_PASSWORD": "only-on-my-laptop"}
     with MailServer() as mail, Servers(tmp_path, files, MAIL_SERVER=mail.address, **variables) as servers:

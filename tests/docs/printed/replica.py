@@ -16,6 +16,7 @@ import time
 from collections.abc import Callable, Iterator
 from datetime import date
 from multiprocessing.connection import Connection
+from types import ModuleType
 from typing import Any
 from unittest.mock import MagicMock
 
@@ -28,8 +29,10 @@ from fastapi.testclient import TestClient
 import tenure
 from tenure.integrations import flask, starlette
 from tenure.jobs.worker import dispatcher
+from tests.docs.markdown import mail_helper
 from tests.docs.printed.simulated_time import scheduler
 
+MAILER = mail_helper()["mailer.py"]
 READERS_MODULES = ("shop", "shop.models", "shop.tasks", "services", "stage", "stripe")
 
 
@@ -139,6 +142,8 @@ def configure() -> None:
     shop.CUSTOMERS = [1]
     shop.get_session = lambda: shop.session
     sys.modules.update(dict.fromkeys(READERS_MODULES, shop))
+    sys.modules["mailer"] = mailer = ModuleType("mailer")
+    exec(MAILER, vars(mailer))
 
 
 def serve(services: list[Any], owner: object, coordinator: tenure.Coordinator) -> None:

@@ -49,7 +49,7 @@ PROGRAMS = [
     Program("docs/integrations/flask.md:refresh_prices", "print"),
     Program("docs/integrations/others.md:refresh_prices", "send"),
     Program("docs/jobs/billing.md:billing", "charge", {"unpaid": "lambda: [1]"}, child="bill"),
-    Program("docs/jobs/every-customer.md:reports", "send_report", child="report"),
+    Program("docs/jobs/every-customer.md:reports", "smtp.send_message", child="report"),
     Program("docs/jobs/schedules.md:report", "write_report"),
     Program("docs/jobs/schedules.md:notify", "send_webhooks"),
     Program("docs/ko.md:consume", "Path().glob"),

@@ -6,6 +6,7 @@ import asyncio
 import builtins
 import contextlib
 import functools
+import smtplib
 from collections.abc import Callable, Iterable, Iterator
 from datetime import date
 from types import SimpleNamespace as Module
@@ -13,7 +14,7 @@ from typing import Any, NamedTuple, cast
 from unittest import mock
 
 import tenure
-from tests.docs.markdown import examples
+from tests.docs.markdown import examples, mail_helper
 from tests.simulation.billing.shop import LATENCY_S, Attempt, CardError, RateLimitError, Shop
 from tests.simulation.billing.threads import block_on
 
@@ -40,6 +41,7 @@ def bill(run, pk):
     run.step("charge", lambda key: charge(invoice, key), key_ttl=24 * 3600)
     Invoice.objects.filter(pk=pk).update(paid=True)
 """
+MAILER = mail_helper()["mailer.py"]
 RECIPE = examples("docs/jobs/billing.md")["jobs"]
 
 
@@ -108,8 +110,12 @@ def _smtplib(shop: Shop) -> Module:
     def connect(address: str, timeout: float) -> Iterator[Module]:
         yield Module(ehlo=lambda: shop.check("service"), sendmail=sendmail)
 
-    refusals = dict.fromkeys(("SMTPSenderRefused", "SMTPRecipientsRefused", "SMTPDataError"), RateLimitError)
-    return Module(SMTP=connect, **refusals)
+    return Module(
+        SMTP=connect,
+        SMTPSenderRefused=RateLimitError,
+        SMTPDataError=RateLimitError,
+        SMTPRecipientsRefused=smtplib.SMTPRecipientsRefused,
+    )
 
 
 class _QuerySet:
@@ -172,6 +178,8 @@ def load(program: Program, shop: Shop, coordinator: tenure.Coordinator) -> dict[
         return modules.get(name) or __import__(name, *args)
 
     names: dict[str, Any] = {"__name__": "program", "__builtins__": {**vars(builtins), "__import__": import_module}}
+    exec(MAILER, helper := dict(names))
+    modules["mailer"] = Module(**helper)
     source = program.source.replace("0 2 * * *", "0 2 1 * *") if program.monthly else program.source
     exec(source, names)
     return {each.name: each for each in names.values() if isinstance(each, tenure.jobs.Job)}
