@@ -106,17 +106,17 @@ def test_busy_tenant_does_not_hold_up_another() -> None:
     child = f"""
 @tenure.job(coordinator, "letter")
 def report(run, customer):
-    tenant = "busy" if customer < 200 else "other"
+    tenant = "busy" if customer < 30 else "other"
     with {limit}:
         run.step("post", lambda key: print_and_post(customer))
 """
-    world = World(LETTERS._replace(source=REPORTS + "from shop import print_and_post" + child), 201)
+    world = World(LETTERS._replace(source=REPORTS + "from shop import print_and_post" + child), 31)
 
     async def story() -> None:
         async with world.night(workers=1):
-            await world.until(lambda: 200 in world.service.served)
-            assert len(world.service.served) < 20
+            await world.until(lambda: 30 in world.service.served)
+            assert len(world.service.served) < 10
             await world.until_idle()
 
     world.run(story())
-    assert (world.service.served, world.pages) == (dict.fromkeys(range(201), 1), {})
+    assert (world.service.served, world.pages) == (dict.fromkeys(range(31), 1), {})

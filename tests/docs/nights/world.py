@@ -71,7 +71,7 @@ class World:
         director._rate = 1.0
         with (
             simulated_threads(),
-            mock.patch("tenure.cli.job_admin.jobs.open_coordinator", lambda _: contextlib.nullcontext(self._office)),
+            mock.patch("tenure.cli.job_admin.jobs.open_coordinator", self._open_office),
             mock.patch("tenure.cli.job_admin.job_runs.asyncio", mock.Mock(run=_block_on_result)),
             mock.patch("tenure.cli.main.configure_logging"),
         ):
@@ -118,8 +118,7 @@ class World:
         worker = self.workers.pop(0)
         for job in worker.jobs:
             job._begin_closing()
-        while not all(job._served and job._served.gone.done() for job in worker.jobs):
-            await asyncio.sleep(0.1)
+        await self.until(lambda: all(job._served and job._served.gone.done() for job in worker.jobs))
         worker.process.kill()
 
     # Nights.
@@ -146,8 +145,7 @@ class World:
 
     async def _in_office(self, work: Coroutine[Any, Any, Any]) -> Any:
         task = self._desk.spawn(work)
-        while not task.done():
-            await asyncio.sleep(0.05)
+        await self.until(task.done)
         return task.result()
 
     async def check_health(self) -> None:
@@ -183,6 +181,9 @@ class World:
             pause_s = min(2 * pause_s, 60.0)
 
     # The operator.
+
+    def _open_office(self, arguments: object) -> contextlib.nullcontext[tenure.Coordinator]:
+        return contextlib.nullcontext(self._office)
 
     async def type(self, command: str) -> str:
         """Run ``tenure COMMAND``, and return its output."""
