@@ -345,7 +345,8 @@ def check_one_backend(given: Mapping[str, Any], environ: Variables, label: Calla
 def _check_replaced_target(target: object, source: str, replaced: str) -> None:
     """Keep a target in the code from winning silently over another one in ``TENURE_CONNECT``.
 
-    A SQLite file is refused, because each replica would lead. Tests and migrations have reasons for the others.
+    A SQLite file in place of a shared store is refused, because each replica would lead. Tests and migrations have
+    reasons for the other combinations, which are logged.
     """
     from tenure.stores import lookup
 
@@ -357,7 +358,7 @@ def _check_replaced_target(target: object, source: str, replaced: str) -> None:
     # "local" and Django's "database" are not addresses, and the code may have resolved the latter.
     if ":" not in replaced or not places(target).isdisjoint(places(replaced)):
         return
-    if lookup.is_sqlite(target) and not lookup.is_sqlite(replaced):
+    if lookup.is_sqlite(target) and lookup.is_url(replaced) and not lookup.is_sqlite(replaced):
         raise UsageError(
             f"{source} is a SQLite file, which coordinates only this machine, but {CONNECT.variable} selects another "
             "backend",

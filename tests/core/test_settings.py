@@ -102,7 +102,7 @@ def test_join_accepts_a_connect_variable_that_names_its_own_group() -> None:
         ({"listen": ADDRESS}, lambda: tenure.connect("local"), "and TENURE_LISTEN are both set"),
         ({"connect": STORE}, lambda: tenure.connect(discover=ADDRESS), "TENURE_CONNECT and discover="),
         ({"connect": "postgresql://db/shop"}, lambda: tenure.connect(STORE), "only this machine"),
-        ({"connect": "shop:7101"}, lambda: connect_as_configured({"CONNECT": STORE}), "CONNECT is a SQLite file"),
+        ({"connect": "redis://cache"}, lambda: connect_as_configured({"CONNECT": STORE}), "CONNECT is a SQLite file"),
         ({"namespace": "a"}, lambda: tenure.join(ADDRESS, single=True), "NAMESPACE only applies to stores"),
         ({"namespace": "a"}, lambda: tenure.connect(ADDRESS), "NAMESPACE only applies to stores"),
         ({"namespace": "a"}, lambda: tenure.connect(f"{STORE}?namespace=b"), "in only one place"),
@@ -120,6 +120,7 @@ def test_settings_must_select_one_backend(variables: dict[str, str], start: Call
     [
         ("postgresql://user:hush@db/shop", "memory:", True),
         ("shop:7101", ADDRESS, True),
+        ("shop:7101", STORE, True),
         ("sqlite:///other.db", STORE, True),
         (STORE, f"{STORE}?namespace=a", False),
         (f"shop:7101,{ADDRESS}", [ADDRESS], False),
