@@ -41,8 +41,8 @@ def check_exposure(listen: Iterable[Address], secrets: Secrets, tls: object | No
             raise UsageError(
                 f"{address} can be reached from other machines, but there is no secret and no TLS, so anyone could "
                 "connect",
-                "configure the same secret (--secret-file) or TLS (--tls-cert, --tls-key, --tls-ca) on all nodes and "
-                "clients, listen on a loopback address, or accept the risk with --insecure",
+                "configure the same secret (--secret-file) on all nodes and clients, listen on a loopback address, "
+                "or accept the risk with --insecure",
             )
 
 

@@ -23,6 +23,7 @@ from typing import Any, Final
 
 from tenure.runtime import logs
 from tenure.runtime.address import Address
+from tenure.runtime.env import boot_clock
 from tenure.runtime.forks import release_after_fork
 
 ACCEPT_RETRY_S: Final = 0.05
@@ -30,7 +31,8 @@ ACCEPT_RETRY_MAX_S: Final = 1.0
 LOG_INTERVAL_S: Final = 60.0
 # How often to check that a Unix socket's file still exists, because temp directory cleaners may delete it.
 PATH_CHECK_S: Final = 0.5
-ACCEPTS_PER_TURN: Final = 64
+# Each iteration of the event loop accepts connections for only this long, so that a flood cannot delay Raft.
+ACCEPT_SLICE_S: Final = 0.001
 RESERVED_DESCRIPTORS: Final = 32
 KEEPALIVE_IDLE_S: Final = 15
 KEEPALIVE_INTERVAL_S: Final = 5
@@ -224,14 +226,15 @@ class SocketListener:
                 logger.debug("listener.path_missing address=%s reason=%s", self.address, error)
             else:
                 logger.warning("listener.restored address=%s reason=the socket file had been removed", self.address)
-                self._accept(sock)
+                self._accept(sock, math.inf)
                 self._stop(sock)
                 self._listen(new)
                 return
         self._path_check = self._loop.call_later(PATH_CHECK_S, self._check_path, sock)
 
-    def _accept(self, listening: socket.socket) -> None:
-        for _ in range(ACCEPTS_PER_TURN):
+    def _accept(self, listening: socket.socket, slice_s: float = ACCEPT_SLICE_S) -> None:
+        until = boot_clock() + slice_s
+        while True:
             try:
                 _check_descriptor_reserve(listening.fileno())
                 accepted, _ = listening.accept()
@@ -252,6 +255,8 @@ class SocketListener:
             task = self._loop.create_task(self._receive(accepted))
             self._accept_tasks.add(task)
             task.add_done_callback(self._accept_tasks.discard)
+            if boot_clock() >= until:
+                break
         if self._retries.pop(listening, None) is not None:
             logger.log(self._level, "listener.resumed address=%s", self.address)
 

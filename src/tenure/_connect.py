@@ -61,7 +61,7 @@ def connect(
             It must differ between replicas, or a strategy takes them for one candidate.
         secret: Raft only. The group's shared secret, or a mapping from roles to secrets, from which the client picks
             the entry for ``role``. While a secret is being changed, pass ``[new, old]`` in its place.
-        tls: Raft only. This client's certificate and key, and the certificate authority. By default TLS is off.
+        tls: Raft only. This client's certificate and key, and the certificate authority, if the nodes have them.
         timeout: seconds (0.001 to 1 day) to wait for the first connection, 5 by default. It is also the default
             timeout of the coordinator's methods.
         role: ``"client"``, or ``"admin"`` for administrative methods such as ``revoke``. Stores ignore this and rely on

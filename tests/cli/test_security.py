@@ -103,7 +103,7 @@ def test_rejected_client_gets_one_line_error(secured_group: SecuredGroup) -> Non
     cases: list[tuple[tuple[str, ...], str | None, Tls | None, int, str]] = [
         (("status",), secured_group.user, theirs, 1, "rejected this side's certificate or TLS settings"),
         (("status",), secured_group.user, expired, 1, "certificate expired"),
-        (("status",), secured_group.user, None, 1, "requires TLS"),
+        (("status",), secured_group.user, None, 1, "it requires a certificate"),
         (("status",), None, secured_group.client, 1, "requires a secret"),
         (("status",), str(wrong), secured_group.client, 1, "different secrets for the role client"),
         (("revoke", "job"), secured_group.user, secured_group.client, 2, "no secret for the role admin"),

@@ -105,6 +105,7 @@ def test_wheel_declares_dependencies_and_entry_points(built: Built) -> None:
     metadata, scripts = built.metadata(), built.metadata("entry_points.txt")
     assert "Requires-Dist: pysyncobj==0.3.17" in metadata
     assert "Requires-Dist: msgpack" in metadata
+    assert "Requires-Dist: cryptography" in metadata
     assert "Requires-Dist: uvloop" in metadata
     assert "Requires-Python: >=3.10" in metadata
     assert "License-Expression: MIT" in metadata

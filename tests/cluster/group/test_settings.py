@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
 
@@ -130,9 +129,7 @@ def test_drain_timeout_must_let_the_group_shrink(fleet: Fleet) -> None:
 @pytest.mark.parametrize(
     ("host", "settings", "events"),
     [
-        ("127.0.0.1", {"secrets": Secrets.of(SECRET)}, []),
-        ("0.0.0.0", {"secrets": Secrets.of(SECRET)}, ["net.unencrypted"]),
-        ("0.0.0.0", {"secrets": Secrets.of(SECRET), "tls": Mock()}, []),
+        ("0.0.0.0", {"secrets": Secrets.of(SECRET)}, []),
         ("127.0.0.1", {"durability": "process"}, ["storage.durability"]),
     ],
 )

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from tenure.cluster.net.handshake import NONCE_BYTES, DialerHandshake
+from tenure.cluster.net.self_signed import SelfSignedSession
 from tenure.cluster.platform.ports import Hello
 from tenure.cluster.protocol.codec import frame, pack, unpack
 from tenure.cluster.protocol.codes import Op
@@ -51,11 +52,11 @@ def _closed_on_error(caller: socket.socket) -> Iterator[None]:
         raise
 
 
-def authenticated(address: str, number: int, secret: bytes | None = None) -> tuple[socket.socket, int]:
-    """Connect and complete a client handshake. Returns the socket and the epoch."""
+def authenticated(address: str, number: int) -> tuple[socket.socket, int]:
+    """Connect and complete a client handshake without a secret. Returns the socket and the epoch."""
     caller = call(address)
     hello = Hello("client", f"hostile:{number}", b"hostile%09d" % number)
-    handshake = DialerHandshake(hello, [] if secret is None else [secret], os.urandom(NONCE_BYTES))
+    handshake = DialerHandshake(hello, [], os.urandom(NONCE_BYTES))
     with _closed_on_error(caller):
         caller.sendall(frame(handshake.start()))
         while not handshake.done:
@@ -102,6 +103,13 @@ def messages(bomb: Path, rng: random.Random) -> list[bytes]:
         b"\x16\x03\x01\x40\0" * 100,
     ]
     return payloads + [rng.randbytes(rng.choice((1, 5, 100, 5000))) for _ in range(20)]
+
+
+def tls_hello() -> bytes:
+    """Return the first message of a TLS handshake. It costs a stranger nothing, because it can be sent many times."""
+    session = SelfSignedSession.dialing("127.0.0.1")
+    session.begin()
+    return session.outgoing()
 
 
 def send_garbage(address: str, payload: bytes) -> socket.socket:

@@ -13,7 +13,8 @@ from hypothesis import settings
 from tenure.cluster.net import NodeNetwork, open_client
 from tenure.cluster.net.handshake import NONCE_BYTES, AcceptorHandshake, DialerHandshake
 from tenure.cluster.net.secrets import Secret, Secrets
-from tenure.cluster.net.tls import Credentials
+from tenure.cluster.net.self_signed import SelfSignedSession
+from tenure.cluster.net.tls import Credentials, TlsSession
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Connection, Hello, Welcome
 from tenure.cluster.protocol.codec import frame
@@ -161,21 +162,39 @@ def shake_hands(dialer: Credentials, acceptor: Credentials, host: str = HOST) ->
 
 
 class Raw:
-    """A plain blocking socket for sending arbitrary bytes. It does I/O in threads to keep the loop running."""
+    """A blocking socket for sending arbitrary bytes. It does I/O in threads to keep the loop running."""
 
-    def __init__(self, address: str) -> None:
+    def __init__(self, address: str, source: str = HOST) -> None:
         at = Address.parse(address)
-        self.socket = socket.create_connection((at.host, at.port), timeout=30)
+        self.socket = socket.create_connection((at.host, at.port), timeout=30, source_address=(source, 0))
+        self.session: TlsSession | None = None
+        self._unread = b""
+
+    async def secure(self) -> None:
+        """Use TLS from now on, as anybody can with a node that has only a secret."""
+        session = SelfSignedSession.dialing(HOST)
+        session.begin()
+        while not session.done:
+            await self.send(session.outgoing())
+            session.receive(await self.read())
+        await self.send(session.outgoing())
+        self.session = session
 
     async def send(self, data: bytes) -> None:
-        await asyncio.to_thread(self.socket.sendall, data)
+        await asyncio.to_thread(self.socket.sendall, data if self.session is None else self.session.encrypt(data))
 
     async def read(self, size: int = 65536) -> bytes:
         """Return the next data, or empty bytes if the other side has closed or reset the connection."""
-        try:
-            return await asyncio.to_thread(self.socket.recv, size)
-        except ConnectionResetError:
-            return b""
+        while not self._unread:
+            try:
+                data = await asyncio.to_thread(self.socket.recv, 65536)
+            except ConnectionResetError:
+                return b""
+            if not data:
+                return b""
+            self._unread = data if self.session is None else self.session.receive(data)
+        data, self._unread = self._unread[:size], self._unread[size:]
+        return data
 
     async def frame(self) -> bytes:
         """Return the payload of the next frame."""
@@ -195,6 +214,9 @@ class Raw:
         handshake = DialerHandshake(
             hello, [] if secret is None else [secret], threading.get_ident().to_bytes(NONCE_BYTES, "big")
         )
+        if secret is not None:
+            await self.secure()
+            handshake.channel = self.session
         await self.send(frame(handshake.start()))
         while not handshake.done:
             answer = handshake.receive(await self.frame())

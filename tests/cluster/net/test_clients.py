@@ -88,7 +88,7 @@ def test_stopping_node_disconnects_clients() -> None:
 @pytest.mark.parametrize(
     ("hello", "secret", "error", "text"),
     [
-        (client(), None, AuthenticationError, "requires a secret, and tester:1 has none"),
+        (client(), None, AuthenticationError, "requires a secret, and the other side has none"),
         (client(), b"wrong", AuthenticationError, "different secrets"),
         (client(cluster_id=b"D" * 16), SECRET, AuthenticationError, "different clusters"),
         (Hello("client", "c", b"short"), SECRET, UsageError, "incarnation"),
@@ -312,9 +312,9 @@ def test_nothing_is_sent_after_partially_dropped_frame() -> None:
     """The socket accepts part of a frame. asyncio then fails to send the rest, drops it, and closes only later."""
 
     async def work(env: RealEnv) -> None:
-        (node,) = await mesh(env, 1)
+        (node,) = await mesh(env, 1, secret=None)
         raw = Raw(node.address)
-        await raw.shake(client())
+        await raw.shake(client(), None)
         await until(lambda: node.clients, "the client is accepted")
         theirs: Any = node.clients[0]
         theirs.write(b"a")

@@ -26,8 +26,8 @@ def test_malicious_first_messages_are_rejected(tmp_path: Path) -> None:
             for payload in messages(bomb, random.Random(6))
             if len(payload) >= 4
         ]
-        assert set(codes) <= {"protocol", "member", "identity", "tls", ""}
-        assert codes.count("protocol") + codes.count("tls") > len(codes) * 3 // 4
+        assert set(codes) <= {"protocol", "member", "identity", "acceptor-lacks-secret", ""}
+        assert codes.count("protocol") + codes.count("acceptor-lacks-secret") > len(codes) * 3 // 4
         with tenure.connect(node.address) as coordinator:
             assert coordinator.acquire("after") is not None
         assert "Traceback" not in node.log()

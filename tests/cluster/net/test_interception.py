@@ -8,15 +8,18 @@ import subprocess
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
+from ssl import SSLContext
 
 import pytest
 
 from tenure.cluster.net import open_client
+from tenure.cluster.net.handshake import _DIALER_LABEL, DialerHandshake, prove
+from tenure.cluster.net.self_signed import SelfSignedCertificate, _dialing_context
 from tenure.cluster.net.tls import Credentials, Tls
 from tenure.cluster.platform.env import RealEnv
 from tenure.runtime.address import Address
 from tenure.runtime.errors import AuthenticationError
-from tests.cluster.net.support import SECRET, Node, client, mesh, run, until
+from tests.cluster.net.support import SECRET, Node, client, is_served, mesh, run, until
 from tests.support.certificates import HOST, Authority
 
 pytestmark = pytest.mark.shows("O25")
@@ -72,21 +75,21 @@ class Relay:
 
 
 @asynccontextmanager
-async def relay_to(node: Node, tls: Credentials | None = None) -> AsyncIterator[Relay]:
-    """With ``tls``, the relay terminates the client's TLS connection, and opens another one to the node."""
+async def relay_to(node: Node, contexts: tuple[SSLContext, SSLContext] | None = None) -> AsyncIterator[Relay]:
+    """With ``contexts``, the relay terminates the client's TLS connection, and opens another one to the node."""
     relay = Relay()
+    dialing, accepting = contexts or (None, None)
     tasks = []
     at = Address.parse(node.address)
 
     async def serve(from_client: asyncio.StreamReader, to_client: asyncio.StreamWriter) -> None:
-        context = None if tls is None else tls._contexts.dialing
-        from_node, relay.to_node = await asyncio.open_connection(at.host, at.port, ssl=context)
+        from_node, relay.to_node = await asyncio.open_connection(at.host, at.port, ssl=dialing)
         await asyncio.gather(relay.forward(from_client, relay.to_node), relay.forward(from_node, to_client))
 
     def accept(from_client: asyncio.StreamReader, to_client: asyncio.StreamWriter) -> None:
         tasks.append(asyncio.create_task(serve(from_client, to_client)))
 
-    server = await asyncio.start_server(accept, HOST, 0, ssl=None if tls is None else tls._contexts.accepting)
+    server = await asyncio.start_server(accept, HOST, 0, ssl=accepting)
     relay.address = Address(HOST, server.sockets[0].getsockname()[1])
     try:
         yield relay
@@ -114,14 +117,42 @@ async def intercept(env: RealEnv, tls: Credentials | None) -> tuple[bytes, list[
     return relay.seen, received
 
 
-def test_with_only_a_secret_the_stranger_reads_and_writes_as_the_client() -> None:
-    """The security page admits this."""
-
+def test_with_only_a_secret_a_passthrough_works_but_can_neither_read_nor_write() -> None:
     async def work(env: RealEnv) -> None:
         seen, received = await intercept(env, None)
-        assert PRIVATE in seen
-        assert received == [PRIVATE, FORGED]
+        assert PRIVATE not in seen
+        assert received == [PRIVATE]
 
+    run(work)
+
+
+@pytest.mark.shows("G6")
+def test_with_only_a_secret_a_relay_with_its_own_certificate_is_refused() -> None:
+    async def work(env: RealEnv) -> None:
+        (node,) = await mesh(env, 1)
+        async with relay_to(node, (_dialing_context(), SelfSignedCertificate(None)._context)) as relay:
+            with pytest.raises(AuthenticationError, match="different secrets") as caught:
+                await open_client(env, relay.address, client(), [SECRET], 30.0)
+            assert "must not terminate TLS" in caught.value.hint
+        assert not node.clients
+
+    run(work)
+
+
+@pytest.mark.shows("G6")
+def test_node_refuses_that_relay_even_if_the_client_does_not(monkeypatch: pytest.MonkeyPatch) -> None:
+    def answer_blindly(self: DialerHandshake, node_id: str, proof: bytes, shared: bytes) -> bytes:
+        return prove(SECRET, _DIALER_LABEL, shared)
+
+    async def work(env: RealEnv) -> None:
+        (node,) = await mesh(env, 1)
+        assert await is_served(env, node)
+        async with relay_to(node, (_dialing_context(), SelfSignedCertificate(None)._context)) as relay:
+            with pytest.raises(AuthenticationError, match="different secrets"):
+                await open_client(env, relay.address, client(), [SECRET], 30.0)
+        assert len(node.clients) == 1
+
+    monkeypatch.setattr(DialerHandshake, "_answer_proof", answer_blindly)
     run(work)
 
 
@@ -141,7 +172,8 @@ def test_relay_that_terminates_tls_is_refused(certificates: dict[str, Credential
 
     async def work(env: RealEnv) -> None:
         (node,) = await mesh(env, 1, tls=certificates["group"])
-        async with relay_to(node, certificates[owner]) as relay:
+        contexts = certificates[owner]._contexts
+        async with relay_to(node, (contexts.dialing, contexts.accepting)) as relay:
             with pytest.raises(AuthenticationError, match=error):
                 await open_client(env, relay.address, client(), [SECRET], 30.0, certificates["group"])
         assert not node.clients

@@ -6,12 +6,14 @@ import asyncio
 import logging
 import random
 import socket
+import sys
 import tracemalloc
 
 import pytest
 
 from tenure.cluster.net.handshake import NONCE_BYTES, AcceptorHandshake, DialerHandshake
 from tenure.cluster.net.secrets import Secrets
+from tenure.cluster.net.self_signed import SelfSignedCertificate
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Hello, Welcome
 from tenure.cluster.protocol.codec import frame, pack, unpack
@@ -78,6 +80,7 @@ def test_invalid_handshake_gets_error_and_is_closed(what: str, plain: bool, capl
     async def work(env: RealEnv) -> None:
         (node,) = await mesh(env, 1)
         raw = Raw(node.address)
+        await raw.secure()
         await raw.send(HOSTILE[what])
         message = unpack(await raw.frame())
         if message[0] != "error":
@@ -122,6 +125,7 @@ def test_hello_sent_byte_by_byte_is_accepted() -> None:
     async def work(env: RealEnv) -> None:
         (node,) = await mesh(env, 1)
         raw = Raw(node.address)
+        await raw.secure()
         hello = frame(pack(["tenure", PROTOCOL_VERSION, "client", b"", "x", b"I" * 16, b"N" * 32, {}, 1]))
         for number in range(len(hello)):
             await raw.send(hello[number : number + 1])
@@ -158,6 +162,7 @@ def test_stalled_handshake_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     async def work(env: RealEnv) -> None:
         (node,) = await mesh(env, 1)
         raw = Raw(node.address)
+        await raw.secure()
         await raw.send(frame(pack(["tenure", PROTOCOL_VERSION, "client", b"", "x", b"I" * 16, b"N" * 32, {}, 1])))
         while await raw.read():
             pass
@@ -196,6 +201,26 @@ def test_idle_connection_flood_evicts_oldest(monkeypatch: pytest.MonkeyPatch, ca
     assert "more than 20 connections are unauthenticated" in caplog.text
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="needs a second loopback address")
+@pytest.mark.shows("Q24")
+def test_flood_evicts_only_connections_of_its_own_host(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tenure.cluster.net.pending_handshakes.UNAUTHENTICATED_MAX", 5)
+    monkeypatch.setattr("tenure.cluster.net.pending_handshakes.HANDSHAKE_TIMEOUT_S", 600.0)
+
+    async def work(env: RealEnv) -> None:
+        (node,) = await mesh(env, 1)
+        slow = Raw(node.address)
+        flood = [Raw(node.address, "127.0.0.2") for _ in range(20)]
+        assert await flood[10].read() == b""
+        await slow.shake(client())
+        for raw in (slow, *flood):
+            raw.close()
+        await node.stop()
+        assert not node.net._pending_handshakes._by_host
+
+    run(work)
+
+
 @pytest.mark.shows("G5")
 def test_a_client_with_the_node_id_of_a_peer_leaves_nothing_behind() -> None:
     async def work(env: RealEnv) -> None:
@@ -217,6 +242,7 @@ def test_remote_error_cannot_inject_log_lines(caplog: pytest.LogCaptureFixture) 
     async def work(env: RealEnv) -> None:
         (node,) = await mesh(env, 1)
         raw = Raw(node.address)
+        await raw.secure()
         await raw.send(frame(pack(["error", "x\nCRITICAL raft.stopped\x1b[2J", "y\nCRITICAL raft.stopped\x1b[2J"])))
         await until(lambda: "handshake.refused address=127.0.0.1:" in caplog.text, "the refusal is logged")
         raw.close()
@@ -243,15 +269,16 @@ def test_removal_is_accepted_only_from_authenticated_peer() -> None:
         mine, other = addresses(2)
         removals: list[str] = []
         refusal = frame(pack(["error", "removed", "so it is"]))
+        context = SelfSignedCertificate(None)._context
         impostor = socket.create_server(("127.0.0.1", Address.parse(other).port))
 
         impostor.settimeout(30.0)
 
         def lie() -> None:
             for _ in range(2):
-                caller, _ = impostor.accept()
-                caller.sendall(refusal)
-                caller.close()
+                with context.wrap_socket(impostor.accept()[0], server_side=True) as caller:
+                    caller.recv()
+                    caller.sendall(refusal)
 
         one = Node(env, mine, [mine, other])
         one.net.on_removed = lambda peer, text: removals.append(f"{peer} says {text}")

@@ -64,9 +64,9 @@ def test_role_without_secret_is_disabled(caplog: pytest.LogCaptureFixture) -> No
     async def work(env: RealEnv) -> None:
         (node,) = await mesh(env, 1, secret={role: SECRETS[role] for role in ("peer", "client")})
         at = Address.parse(node.address)
-        for secret in (SECRETS["admin"].encode(), SECRETS["client"].encode(), None):
+        for secret in (SECRETS["admin"].encode(), SECRETS["client"].encode()):
             with pytest.raises(AuthenticationError, match="no secret for the role admin"):
-                await open_client(env, at, ADMIN, [] if secret is None else [secret], 8.0)
+                await open_client(env, at, ADMIN, [secret], 8.0)
         connection, _ = await open_client(env, at, client(), [SECRETS["client"].encode()], 8.0)
         connection.close()
         await until(lambda: len(node.ends) == 1, "gone")

@@ -98,7 +98,7 @@ CALLERS = {
     "wrong ca": ("alert unknown ca|rejected this side's", "certificate was rejected: unable to get|self-signed"),
     "expired": ("certificate expired", "certificate was rejected: certificate has expired"),
     "wrong belief": ("certificate was rejected", "unknown ca"),
-    "no tls": ("requires TLS", "requires TLS, but the other side does not use TLS"),
+    "only a secret": ("it requires a certificate, and a secret is not enough", "the other side has no certificate"),
 }
 
 
@@ -158,14 +158,25 @@ def test_tls_client_rejects_plaintext_node(
     credentials: dict[str, Credentials], plain: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def work(env: RealEnv) -> None:
-        (node,) = await mesh(env, 1)
+        (node,) = await mesh(env, 1, secret=None)
         with pytest.raises(AuthenticationError, match="does not use TLS"):
             await opened(env, node, credentials["client"])
-        await until(lambda: "the connecting side uses TLS, but" in caplog.text, "the node logs it too")
+        await until(lambda: "the connecting side has a secret or a certificate" in caplog.text, "the node logs it too")
         await node.stop()
 
     with caplog.at_level(logging.INFO, "tenure.cluster.net"):
         run(work, plain=plain)
+
+
+def test_client_with_a_certificate_rejects_a_node_with_only_a_secret(credentials: dict[str, Credentials]) -> None:
+    async def work(env: RealEnv) -> None:
+        (node,) = await mesh(env, 1)
+        with pytest.raises(AuthenticationError, match=r"certificate was rejected: self.signed") as caught:
+            await opened(env, node, credentials["client"])
+        assert "if either side has a certificate" in caught.value.hint
+        await node.stop()
+
+    run(work)
 
 
 def test_client_rejects_certificate_for_another_host(ours: Authority, credentials: dict[str, Credentials]) -> None:
@@ -208,7 +219,7 @@ def test_tls_and_plaintext_peers_do_not_connect(
     async def work(env: RealEnv) -> None:
         names = addresses(3)
         nodes = [Node(env, name, names, tls=credentials["node"]) for name in names[:2]]
-        odd = Node(env, names[2], names)
+        odd = Node(env, names[2], names, secret=None)
         for node in (*nodes, odd):
             await node.net.start()
         await until(lambda: nodes[0].is_up(names[1]) and nodes[1].is_up(names[0]), "the TLS nodes are connected")

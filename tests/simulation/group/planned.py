@@ -17,8 +17,8 @@ from tests.simulation.group.world import World
 
 OLD_SECRET = "the first secret of this group"
 NEW_SECRET = "the second secret of this group"
-STANDING = ("net.unencrypted", "storage.durability")
-"""The weaknesses of this profile's settings, which each process logs once."""
+STANDING = "storage.durability"
+"""The weakness of this profile's settings, which each process logs once."""
 
 
 async def planned_operations(world: World) -> None:

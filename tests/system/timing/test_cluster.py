@@ -170,5 +170,6 @@ def test_index_growth_is_incremental() -> None:
 
 @pytest.mark.shows("O33")
 @pytest.mark.timeout(900)
-def test_fifty_replicas_with_tls_have_each_had_a_lock_within_a_minute(tmp_path: Path) -> None:
-    assert form_one_group(tmp_path, tls=True) < 60
+@pytest.mark.parametrize("tls", [False, True], ids=["a secret", "certificates"])
+def test_fifty_replicas_have_each_had_a_lock_within_a_minute(tmp_path: Path, tls: bool) -> None:
+    assert form_one_group(tmp_path, tls) < 60
