@@ -24,8 +24,9 @@ from bench.replay import measured_seconds, replay_rates
 from bench.report import ROOT, columns
 
 SYSTEMS = {
-    "tenure": "tenure, with fsync",
-    "tenure-process": "tenure, without fsync",
+    "tenure-secret": "tenure with a secret",
+    "tenure": "tenure, unencrypted",
+    "tenure-process": "tenure, unencrypted, no fsync",
     "pysyncobj": "PySyncObj in memory, defaults",
     "pysyncobj-tuned": "PySyncObj in memory, tuned",
 }
@@ -36,7 +37,7 @@ CALLERS = ("threads=1", "threads=16", "tasks=1", "tasks=16")
 CASES = [
     (system, callers) for callers in CALLERS for system in SYSTEMS if "threads" in callers or system not in SETTINGS
 ]
-IN_SUMMARY = [(system, callers) for system in ("tenure", "pysyncobj-tuned") for callers in ("threads=1", "threads=16")]
+IN_SUMMARY = [(system, callers) for system in ("tenure-secret", "pysyncobj-tuned") for callers in CALLERS[:2]]
 ROUNDS = 3
 SECONDS = 1.0
 

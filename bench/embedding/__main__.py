@@ -86,7 +86,8 @@ def run(rounds: int, rate: int, seconds: float) -> str:
                 results.setdefault(setup, []).append(measure(setup, redis_address, rate, seconds, seed=number))
     load = (
         f"Each replica had {THREADS} threads. Together they got {rate} requests per second for {seconds:g} s, or "
-        f"{DISTURBED_RATE} per second in the last three rows."
+        f"{DISTURBED_RATE} per second in the last three rows. The nodes had a secret, so their connections were "
+        "encrypted, unlike those to Redis."
     )
     return f"{table(results)}\n\n{load}\n\n{page.environment(about)}"
 

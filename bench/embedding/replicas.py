@@ -14,6 +14,7 @@ from pathlib import Path
 
 import tenure
 from bench.peers import servers
+from bench.peers.locks import SECRET
 from bench.report import cpu_s
 from tenure.testing import eventually, free_ports
 
@@ -40,6 +41,7 @@ class Replica:
     def __init__(self, directory: Path) -> None:
         self.address, self.node = (f"127.0.0.1:{port}" for port in free_ports(2))
         self._data = directory / self.node
+        self._secret_file = directory / "secret"
         self._log = directory / f"{self.address}.log"
 
     def start(self, stack: ExitStack, setup: str, nodes: str, redis_address: str) -> None:
@@ -50,6 +52,7 @@ class Replica:
             "PYTHONDONTWRITEBYTECODE": "",
             "TENURE_LISTEN": self.node,
             "TENURE_DISCOVER": nodes,
+            "TENURE_SECRET_FILE": self._secret_file,
             "TENURE_DATA_DIR": self._data,
             "TENURE_NODE_PROCESS": int(setup == "node-process"),
         }
@@ -101,6 +104,7 @@ class Replica:
 def running(setup: str, redis_address: str) -> Iterator[list[Replica]]:
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="tenure-embedding-")))
+        (directory / "secret").write_text(SECRET)
         replicas = [Replica(directory) for _ in range(REPLICAS)]
         nodes = ",".join(replica.node for replica in replicas)
         # They start one at a time, so that their imports do not compete for the cores.
@@ -113,7 +117,8 @@ def leader_first(setup: str, replicas: list[Replica]) -> list[Replica]:
     """If the replicas have nodes, wait until all of them vote, and move the Raft leader's to the front."""
     if setup not in WITH_NODE:
         return replicas
-    with tenure.connect([replica.node for replica in replicas], timeout=servers.READY_WITHIN_S) as coordinator:
+    nodes = [replica.node for replica in replicas]
+    with tenure.connect(nodes, secret=SECRET, timeout=servers.READY_WITHIN_S) as coordinator:
         eventually(lambda: coordinator.status().tolerates, servers.READY_WITHIN_S, "three voters")
-        leader = servers.find([replica.node for replica in replicas], lambda node: coordinator.status().leader == node)
+        leader = servers.find(nodes, lambda node: coordinator.status().leader == node)
     return sorted(replicas, key=lambda replica: replica.node != leader)

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import tenure
 import tenure.cluster
 
+SECRET = "the secret of this benchmark"
 WAIT_S = 60
 # The polling interval while waiting for a row lock, chosen to match the default of redis-py's Lock.
 ROW_POLL_S = 0.1
@@ -57,10 +58,12 @@ def url(system: str, address: str) -> str:
     return urls.get(system.partition("/")[0], address)
 
 
+def secret_of(system: str) -> str | None:
+    return SECRET if system == "tenure-secret" else None
+
+
 def connect(system: str, address: str) -> tenure.Coordinator:
-    """Connect tenure to a system. The address of a Raft group with TLS has the form ``HOST:PORT|CERT|KEY|CA``."""
-    address, *files = address.split("|")
-    return tenure.connect(url(system, address), tls=tenure.cluster.Tls(*files) if files else None)
+    return tenure.connect(url(system, address), secret=secret_of(system))
 
 
 def _tenure(system: str, address: str, terms: Terms) -> Locks:

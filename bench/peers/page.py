@@ -25,9 +25,9 @@ SERVERS = {
     "etcd-process": "etcd without `fsync`",
 }
 LOCKS = {
-    "tenure": "tenure on Raft",
-    "tenure-process": "tenure on Raft without `fsync`",
-    "tenure-tls": "tenure on Raft with TLS",
+    "tenure-secret": "tenure on Raft with a secret",
+    "tenure": "tenure on Raft without encryption",
+    "tenure-process": "tenure on Raft without encryption or `fsync`",
     "pysyncobj": "PySyncObj, defaults",
     "pysyncobj-tuned": "PySyncObj, tuned",
     "zookeeper": "ZooKeeper, with kazoo",
@@ -43,16 +43,17 @@ LOCKS = {
     "redis-durable": "redis-py, durable",
     "redis/tooz": "tooz on Redis",
 }
-WITH_ASYNCIO = ("tenure", "tenure-process", "etcd", "redis")
-WITH_WAITS = tuple(system for system in LOCKS if not system.startswith("tenure-"))
+WITH_ASYNCIO = ("tenure-secret", "tenure", "tenure-process", "etcd", "redis")
+WITH_WAITS = tuple(system for system in LOCKS if system != "tenure-process")
 SAME_STORE = (("postgresql/tenure", "postgresql"), ("postgresql/tenure", "postgresql/row"), ("redis/tenure", "redis"))
 CONTENDERS = {
-    **{system: LOCKS[system] for system in ("tenure", "etcd", "zookeeper", "redis")},
+    **{system: LOCKS[system] for system in ("tenure-secret", "tenure", "etcd", "zookeeper", "redis")},
     "redis/eager": "redis-py, polling every 1 ms",
 }
 # For each row of the README's table of locks: its name, and whether a lock survives the loss of a server.
 IN_README = {
-    "tenure": ("**tenure**", "yes"),
+    "tenure-secret": ("**tenure** with a secret", "yes"),
+    "tenure": ("**tenure** without encryption", "yes"),
     "pysyncobj-tuned": ("PySyncObj, tuned", "yes"),
     "etcd": ("etcd, over HTTP", "yes"),
     "redis": ("redis-py", "no"),
@@ -182,11 +183,13 @@ def lock_sections(results: Results) -> dict[str, str]:
     speedups = (
         [LOCKS[theirs], *(speedup(results, group, ours, theirs) for group in compared)] for ours, theirs in SAME_STORE
     )
+    ours = "tenure-secret"
     return {
         "python": (
-            f"One Python process acquires and releases {cell(results, ONE_THREAD, 'tenure')} locks per second from one "
-            f"thread, and {cell(results, THREADS, 'tenure')} from {THREADS.title}, where each lock costs it "
-            f"{cell(results, THREADS, 'tenure', 'cpu_us')} of CPU time."
+            f"With a secret, one Python process acquires and releases {cell(results, ONE_THREAD, ours)} locks per "
+            f"second from one thread, and {cell(results, THREADS, ours)} from {THREADS.title}, where each lock costs "
+            f"it {cell(results, THREADS, ours, 'cpu_us')} of CPU time. Divided by the rates without encryption, that "
+            f"is {speedup(results, ONE_THREAD, ours, 'tenure')} and {speedup(results, THREADS, ours, 'tenure')}."
         ),
         "locks": rows(["Lock", *(group.title for group in LOCK_COLUMNS)], body),
         "stores": rows(["tenure's speedup over", *(group.title for group in compared)], speedups),
@@ -263,6 +266,7 @@ def readme_locks(page: str) -> str:
     body = (
         [name, *(measured[LOCKS[system]][group.title] for group in (ONE_THREAD, THREADS, KILL)), survives]
         for system, (name, survives) in IN_README.items()
+        if LOCKS[system] in measured
     )
     head = [f"Locks/s, {ONE_THREAD.title}", THREADS.title, f"Takeover, {KILLED.lease_s} s lease"]
     return rows(["From Python", *head, "Survives a server's loss"], body)

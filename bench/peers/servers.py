@@ -21,7 +21,7 @@ import pytest
 
 from bench.group import running_group
 from bench.peers import install, with_pysyncobj
-from bench.peers.locks import ROW_TABLE, url
+from bench.peers.locks import ROW_TABLE, SECRET, url
 from tenure.stores import lookup
 from tenure.stores.connect import prepare
 from tenure.testing import NodeGroup, eventually, free_ports
@@ -81,13 +81,12 @@ def tenure(directory: Path, durability: str, checkout: Path | None = None) -> It
 
 
 @contextmanager
-def tenure_with_tls(directory: Path) -> Iterator[Leader]:
-    """Run a Raft group that uses TLS between its nodes and for its clients."""
-    from tests.support.certificates import HOST, Authority, options
-
-    tls = Authority(directory).issue("node", HOST)
-    with NodeGroup(directory, 3, ["--durability", "fsync", "--log-level", "info", *options(tls)], tls=tls) as group:
-        yield lambda: "|".join([group.leader().address, tls.cert, tls.key, tls.ca])
+def tenure_with_secret(directory: Path) -> Iterator[Leader]:
+    """Run a Raft group as in production, where the secret encrypts every connection."""
+    (directory / "secret").write_text(SECRET)
+    options = ["--durability", "fsync", "--log-level", "info", "--secret-file", str(directory / "secret")]
+    with NodeGroup(directory, 3, options, secret=SECRET) as group:
+        yield lambda: group.leader().address
 
 
 @contextmanager
@@ -209,7 +208,7 @@ SYSTEMS: dict[str, Callable[[Path], AbstractContextManager[Leader]]] = {
     "dict": no_server,
     "tenure": partial(tenure, durability="fsync"),
     "tenure-process": partial(tenure, durability="process"),
-    "tenure-tls": tenure_with_tls,
+    "tenure-secret": tenure_with_secret,
     **{system: partial(pysyncobj, system=system) for system in with_pysyncobj.SETTINGS},
     "redis": redis,
     "redis-durable": durable_redis,

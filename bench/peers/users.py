@@ -19,7 +19,7 @@ from typing import Any
 
 import tenure
 from bench.peers import install
-from bench.peers.locks import Terms, connect, is_tenure, locks_of
+from bench.peers.locks import Terms, connect, is_tenure, locks_of, secret_of
 
 LEASE_S = 60
 WARM_UP_S = 0.4
@@ -63,7 +63,7 @@ async def awaitable(system: str, address: str) -> Callable[[int], Awaitable[int 
     host, port = address.split(":")
     lock: Callable[[int], Any]
     if is_tenure(system):
-        coordinator = await tenure.aio.connect(address)
+        coordinator = await tenure.aio.connect(address, secret=secret_of(system))
         lock = lambda caller: tenure.aio.Lock(coordinator, f"{NAME}-{caller}")  # noqa: E731
     elif system == "redis":
         import redis.asyncio
