@@ -10,7 +10,6 @@ import pytest
 
 import tenure
 from tenure.cli import main
-from tenure.cluster import Tls
 from tests.advice.support import WITHIN_S, Operator
 from tests.cluster.group.conftest import fleet as fleet
 from tests.docs.markdown import typed
@@ -26,17 +25,15 @@ def operator(monkeypatch: pytest.MonkeyPatch) -> Operator:
 
 @pytest.fixture
 def credentials(operator: Operator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
-    """Create the guide's secret and certificate, give them to the operator, and return them as arguments."""
+    """Create the guide's secret, give it to the operator, and return it as an argument."""
     if not shutil.which("openssl"):
         pytest.skip("requires openssl")
-    for command in (typed("docs/guide.md", "docker build").splitlines()[-1], typed("docs/guide.md", "-out shop.pem")):
-        subprocess.run(["sh", "-ec", command], cwd=tmp_path, check=True, capture_output=True)
+    command = typed("docs/guide.md", "docker build").splitlines()[-1]
+    subprocess.run(["sh", "-ec", command], cwd=tmp_path, check=True, capture_output=True)
     resolve_names(monkeypatch, {"shop": [HOST]})
-    secret, pem = tmp_path / "shop.secret", str(tmp_path / "shop.pem")
-    operator.variables.update(
-        TENURE_SECRET_FILE=str(secret), TENURE_TLS_CERT=pem, TENURE_TLS_KEY=pem, TENURE_TLS_CA=pem
-    )
-    return {"secret": secret.read_text().strip(), "tls": Tls(pem, pem, pem)}
+    secret = tmp_path / "shop.secret"
+    operator.variables["TENURE_SECRET_FILE"] = str(secret)
+    return {"secret": secret.read_text().strip()}
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""The advice about elections works with the guide's secret and certificate."""
+"""The advice about elections works with the guide's secret."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The advice about a Raft group works with the guide's secret and certificate."""
+"""The advice about a Raft group works with the guide's secret."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The advice about jobs works with the guide's secret and certificate."""
+"""The advice about jobs works with the guide's secret."""
 
 from __future__ import annotations
 

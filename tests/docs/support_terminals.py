@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.cli.support_cli import environ
-from tests.docs.markdown import at_ports, typed
+from tests.docs.markdown import at_ports
 from tests.support import eventually
 from tests.support.nodes import NodeGroup, free_ports
 
@@ -97,26 +97,13 @@ def as_replica(command: str, number: int, discover: str = "127.0.0.1:7101,127.0.
     """Give a command the guide's variables, as one of the replicas on this machine, which are numbered from 1."""
     return (
         f"exec env TENURE_LISTEN=127.0.0.1:710{number} TENURE_DISCOVER={discover} TENURE_SECRET_FILE=shop.secret "
-        f"TENURE_TLS_CERT=shop.pem TENURE_TLS_KEY=shop.pem TENURE_TLS_CA=shop.pem {command}"
+        + command
     )
 
 
 def create_credentials(reader: Reader) -> None:
-    """Create the files that ``as_replica`` names."""
+    """Create the file that ``as_replica`` names."""
     reader.save("shop.secret", "a secret of enough bytes")
-    create_certificate(reader)
-
-
-def create_certificate(reader: Reader) -> None:
-    """Create the guide's ``shop.pem`` for replicas on this machine."""
-    needs("openssl")
-    reader.run(typed("docs/guide.md", "-out shop.pem").replace("DNS:shop", "IP:127.0.0.1"))
-
-
-def create_standalone_certificates(reader: Reader) -> None:
-    """Create ``node.pem`` and ``client.pem`` of docs/deployment.md for nodes on this machine."""
-    needs("openssl")
-    reader.run(typed("docs/deployment.md", "umask").replace("DNS:tenure-0.tenure", "IP:127.0.0.1"))
 
 
 def wait_for_more(process: Terminal, text: str) -> None:

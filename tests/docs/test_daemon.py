@@ -1,4 +1,4 @@
-"""Runs the programs and commands of docs/daemon.md, with the guide's secret and certificate."""
+"""Runs the programs and commands of docs/daemon.md, with the guide's secret."""
 
 from __future__ import annotations
 

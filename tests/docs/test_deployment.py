@@ -14,14 +14,12 @@ from typing import Any
 
 import pytest
 
-from tenure._options import read_tls
 from tenure.cli.group.node import read_config
 from tenure.cli.main import actions_of, make_parser
-from tenure.cluster import Tls
 from tests.cli.support_cli import environ
 from tests.docs.markdown import at_ports, typed
 from tests.docs.support_deployment import documents, variables
-from tests.docs.support_terminals import Reader, create_standalone_certificates, needs, ports_of
+from tests.docs.support_terminals import Reader, needs, ports_of
 from tests.support.nodes import NodeGroup
 from tests.support.project_files import ROOT, files, read
 
@@ -53,7 +51,7 @@ def commands_of_compose() -> Iterator[tuple[str, list[str], dict[str, str]]]:
 
 
 def accept(where: str, words: list[str], environ: dict[str, str], secrets: Path) -> None:
-    """Check that the CLI parses a command line, using ``secrets`` in place of its secret file, and that it uses TLS."""
+    """Check that the CLI parses a command line, using ``secrets`` in place of the secret file that it must have."""
     (action,) = actions_of(words[0]).values()
     parser = make_parser(words[0], action, where)
     here = {key: re.sub(r"^/.+\.secrets$", str(secrets), value) for key, value in environ.items()}
@@ -62,7 +60,6 @@ def accept(where: str, words: list[str], environ: dict[str, str], secrets: Path)
         config = read_config(args)
         assert str(config.advertise) in config.peers, where
     assert args.secret_file, where
-    assert read_tls(args), where
 
 
 @pytest.fixture
@@ -151,11 +148,7 @@ def test_crontab_line_runs_job_once_without_mail(secrets: Path, tmp_path: Path) 
     before, crontab, history, settings = page.split("\n\n")
     lines = re.findall(r"^30 \S+ \* \* \* (.*)$", crontab, re.MULTILINE)
     assert len(lines) == 2
-    with Reader(tmp_path) as reader:
-        create_standalone_certificates(reader)
-    pem = str(tmp_path / "node.pem")
-    options = ["--secret-file", str(secrets), "--tls-cert", pem, "--tls-key", pem, "--tls-ca", pem]
-    group = NodeGroup(tmp_path, options=options, secret=secrets.read_text(), tls=Tls(pem, pem, pem))
+    group = NodeGroup(tmp_path, options=["--secret-file", str(secrets)], secret=secrets.read_text())
     with group, Reader(tmp_path, ports_of(group), PATH="/usr/bin:/bin") as reader:
         reader.save("deploy/systemd/client.env", settings)
         assert reader.run(before) == "it works\n"

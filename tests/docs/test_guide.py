@@ -12,11 +12,10 @@ from pathlib import Path
 import pytest
 
 import tenure
-from tenure.cluster import Tls
 from tests.cluster.support_metrics import probe
 from tests.docs.markdown import examples, rows, typed
 from tests.docs.support_deployment import documents, variables
-from tests.docs.support_terminals import Reader, Terminal, create_certificate, needs, wait_for_more
+from tests.docs.support_terminals import Reader, Terminal, needs, wait_for_more
 from tests.support import eventually
 from tests.support.nodes import free_ports
 from tests.support.project_files import ROOT, files, read
@@ -71,17 +70,13 @@ def test_manifests_fit_the_service() -> None:
     assert f":{image['PORT']}{routes['readyz']}'" in service["healthcheck"]["test"][-1]
 
 
-def test_secrets_and_keys_stay_private_when_they_are_changed(tmp_path: Path) -> None:
+def test_secrets_stay_private_when_they_are_changed(tmp_path: Path) -> None:
     needs("openssl")
     with Reader(tmp_path) as reader:
         for commands in (
             typed("docs/guide.md", "docker build").splitlines()[-1],
-            typed("docs/guide.md", "-out shop.pem"),
             typed("docs/guide.md", "cat shop.secret; }"),
             typed("docs/guide.md", "head -n 1"),
-            typed("docs/guide.md", "-out new.pem"),
-            typed("docs/guide.md", "cat new.pem old.pem"),
-            typed("docs/guide.md", "mv new.pem"),
         ):
             reader.run(f"umask 022\n{commands}")
             assert {file.stat().st_mode & 0o777 for file in tmp_path.glob("*.*")} == {0o600}, commands
@@ -103,8 +98,7 @@ def test_service_runs_on_a_laptop(reader: Reader) -> None:
 
 
 def test_replicas_survive_a_migration_a_new_secret_and_a_lost_majority(reader: Reader) -> None:
-    create_certificate(reader)
-    tls = Tls(*[str(reader.directory / "shop.pem")] * 3)
+    needs("openssl")
     addresses = [f"127.0.0.1:{port}" for port in reader.ports[:4]]
     http = reader.ports[4:]
     before = datetime.now(timezone.utc).isoformat()
@@ -113,7 +107,6 @@ def test_replicas_survive_a_migration_a_new_secret_and_a_lost_majority(reader: R
         listed = ",".join(addresses[: max(3, number + 1)])
         return (
             f"export TENURE_LISTEN={addresses[number]} TENURE_DISCOVER={listed} TENURE_DATA_DIR=data-{number} "
-            "TENURE_TLS_CERT=shop.pem TENURE_TLS_KEY=shop.pem TENURE_TLS_CA=shop.pem "
             f"TENURE_SECRET_FILE=shop.secret TENURE_DRAIN_TIMEOUT=60 SHOP_PASSWORD=password-of-test BEFORE={before}\n"
             + commands.replace("kubectl exec statefulset/shop -- ", "")
         )
@@ -135,7 +128,7 @@ def test_replicas_survive_a_migration_a_new_secret_and_a_lost_majority(reader: R
     reader.save("app.py", APP + EXAMPLES["release"])
     replicas.append(start(3))
     eventually(lambda: probe(http[3], "/readyz") == 200, 120, "the next release is ready")
-    with tenure.connect(addresses[0], secret=old, tls=tls, timeout=30) as client:
+    with tenure.connect(addresses[0], secret=old, timeout=30) as client:
         stop(replicas[1])
         stay = set(addresses) - {addresses[1]}
         eventually(lambda: {each.node_id for each in client.members.list() if each.voter} == stay, 60, "the vote moves")
@@ -146,7 +139,7 @@ def test_replicas_survive_a_migration_a_new_secret_and_a_lost_majority(reader: R
         replicas[2].end(signal.SIGKILL)
     new = reader.run(typed("docs/guide.md", "head -n 1") + "\ncat shop.secret").strip()
     assert old not in new
-    with tenure.connect(addresses[3], secret=new, tls=tls, timeout=30, wait=False) as client:
+    with tenure.connect(addresses[3], secret=new, timeout=30, wait=False) as client:
         eventually(lambda: not client.ready(), 60, "the survivor has no quorum")
     assert probe(http[3], "/readyz") == probe(http[3], "/healthz") == 200
     reader.run(inside(3, typed("docs/guide.md", "tenure recover") + " --longest-lease 10"))

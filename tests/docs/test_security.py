@@ -5,10 +5,15 @@ from __future__ import annotations
 import stat
 from pathlib import Path
 
+import pytest
+
+import tenure
+from tenure.cluster import Tls
 from tenure.cluster.net.secrets import SECRET_MIN_BYTES, parse_secrets
 from tenure.cluster.protocol import limits
 from tests.docs.markdown import examples, typed
 from tests.docs.support_terminals import Reader, needs
+from tests.support.nodes import free_ports
 from tests.support.project_files import read
 
 
@@ -32,6 +37,23 @@ def test_documented_limits_are_the_real_ones() -> None:
         f"{limits.OUTPUT_BUFFER_MAX_BYTES >> 20} MiB of unread replies",
     ):
         assert text in page
+
+
+@pytest.mark.shows("O28")
+def test_certificates_for_standalone_nodes_keep_a_client_from_posing_as_a_node(tmp_path: Path) -> None:
+    needs("openssl")
+    with Reader(tmp_path) as reader:
+        reader.run(typed("docs/deployment.md", "umask").replace("DNS:tenure-0.tenure", "IP:127.0.0.1"))
+    of_node, of_client = (Tls(*[str(tmp_path / name)] * 3) for name in ("node.pem", "client.pem"))
+    real, false = (f"127.0.0.1:{port}" for port in free_ports(2))
+    secret = "a long random secret"
+    with (
+        tenure.join(real, single=True, ephemeral=True, secret=secret, tls=of_node),
+        tenure.join(false, single=True, ephemeral=True, secret=secret, tls=of_client),
+    ):
+        tenure.connect(real, secret=secret, tls=of_client, timeout=30).close()
+        with pytest.raises(tenure.errors.AuthenticationError, match="not valid for"):
+            tenure.connect(false, secret=secret, tls=of_client, timeout=30)
 
 
 def test_documented_secrets_and_certificates_work(tmp_path: Path) -> None:

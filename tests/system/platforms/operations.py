@@ -14,7 +14,6 @@ from tests.system.platforms.customers import request
 from tests.system.platforms.service import Kubernetes
 from tests.system.platforms.shell import wait
 from tests.system.platforms.trial import Trial
-from tests.system.year.datacenter import Halted
 from tests.system.year.deployment import VOTERS
 from tests.system.year.shop import POSTS
 
@@ -64,25 +63,9 @@ def new_secret(trial: Trial, random: Random) -> None:
     service.roll_out_secrets()
 
 
-def new_certificate(trial: Trial, random: Random) -> None:
-    """the three rollouts that replace the certificate"""
-    service = trial.service
-    for step in (
-        typed("docs/guide.md", "-out new.pem"),
-        typed("docs/guide.md", "cat new.pem old.pem"),
-        typed("docs/guide.md", "mv new.pem"),
-    ):
-        service.run(step)
-        service.roll_out_secrets()
-        trial.settle()
-    in_use = service.run("kubectl exec statefulset/shop -- sh -c 'cat $TENURE_TLS_CA'")
-    if in_use.strip() != service.run("cat shop.pem").strip():
-        raise Halted("the replicas do not have the new certificate")
-
-
 def swap(trial: Trial, random: Random) -> None:
-    """the certificate is replaced in one step, against the guide's advice (never drawn at random)"""
-    trial.service.swap_certificate()
+    """the secret is replaced in one step, against the guide's advice (never drawn at random)"""
+    trial.service.swap_secret()
 
 
 def scale(trial: Trial, random: Random) -> None:
@@ -170,8 +153,7 @@ def recover(trial: Trial, random: Random) -> None:
 OPERATIONS: dict[str, tuple[Callable[[Trial, Random], None], int]] = {
     "release": (release, 2),
     "rollback": (rollback, 3),
-    "new-secret": (new_secret, 1),
-    "new-certificate": (new_certificate, 1),
+    "new-secret": (new_secret, 2),
     "scale": (scale, 4),
     "evict": (evict, 3),
     "drain": (drain, 4),
@@ -184,7 +166,7 @@ OPERATIONS: dict[str, tuple[Callable[[Trial, Random], None], int]] = {
     "recover": (recover, 0),
 }
 # These must log no warning.
-GOOD_ROLLOUTS = ("release", "new-secret", "new-certificate")
+GOOD_ROLLOUTS = ("release", "new-secret")
 
 
 def draw(random: Random, names: list[str], number: int) -> list[str]:

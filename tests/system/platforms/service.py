@@ -60,11 +60,11 @@ class Service(ABC):
 
     @abstractmethod
     def roll_out_secrets(self) -> None:
-        """Replace all replicas with ones that have the current ``shop.secret`` and ``shop.pem``."""
+        """Replace all replicas with ones that have the current ``shop.secret``."""
 
     @abstractmethod
-    def swap_certificate(self) -> None:
-        """Roll out a new certificate in one step, and check that this ends as the guide says."""
+    def swap_secret(self) -> None:
+        """Try to roll out a new secret in one step, and check that the old replicas stay."""
 
     @abstractmethod
     def scale(self, number: int) -> None: ...
@@ -88,7 +88,6 @@ class Service(ABC):
     def _create_secrets(self) -> None:
         # The block's other commands build the images.
         self.shell.run(typed("docs/guide.md", "docker build").splitlines()[-1])
-        self.shell.run(typed("docs/guide.md", "-out shop.pem"))
 
     def _switch_image(self) -> None:
         self._image, self._other_image = self._other_image, self._image
@@ -135,9 +134,17 @@ class Kubernetes(Service):
     def roll_out_secrets(self) -> None:
         self.run(typed("docs/guide.md", "kubectl rollout restart"))
 
-    def swap_certificate(self) -> None:
-        self.run(typed("docs/guide.md", "-out shop.pem"))
-        self.roll_out_secrets()
+    def swap_secret(self) -> None:
+        self.run("mv shop.secret kept.secret; openssl rand -hex 32 > shop.secret")
+        replace, restart, _ = typed("docs/guide.md", "kubectl rollout restart").splitlines()
+        self.run(f"{replace}\n{restart}")
+        logs = "kubectl logs --selector app=shop --tail=-1 || true"
+        wait(lambda: "different secrets" in self.run(logs), "a replica says that the secrets differ")
+        self.run(f"mv kept.secret shop.secret\n{replace}\nkubectl rollout undo statefulset/shop")
+        for replica in self.replicas():
+            if not replica.is_serving:
+                self.run(f"kubectl delete pod {replica.name} --ignore-not-found")
+        self._await_rollout()
 
     def scale(self, number: int) -> None:
         self.wanted = number
@@ -214,12 +221,12 @@ class Compose(Service):
         """The new replicas join the group, but fail their health check."""
         self._release_in_vain("/missing", "retries: 2")
 
-    def swap_certificate(self) -> None:
-        self.run("mv shop.pem kept.pem\n" + typed("docs/guide.md", "-out shop.pem"))
+    def swap_secret(self) -> None:
+        self.run("cp shop.secret kept.secret; openssl rand -hex 32 > shop.secret")
         printed = self._release_in_vain("/readyz", "start_period: 1m")
-        self.shell.run("mv kept.pem shop.pem")
-        if "certificate was rejected" not in printed:
-            raise Halted("release.sh did not show that the certificate was rejected")
+        self.shell.run("mv kept.secret shop.secret")
+        if "different secrets" not in printed:
+            raise Halted("release.sh did not show that the secrets differ")
 
     def roll_out_secrets(self) -> None:
         self._replace_all()

@@ -74,8 +74,6 @@ def nodes_under_compose(shell: Shell, network: str) -> None:
     with (shell.directory / "deploy/compose.yaml").open("a") as file:
         file.write(f"networks: {{default: {{name: {network}, external: true}}}}\n")
     shell.run(typed("docs/security.md", "umask"))
-    _, _, create = typed("docs/deployment.md", "umask").partition("\n")
-    shell.run(f"names=DNS:node-1,DNS:node-2,DNS:node-3\n{create}")
     export, up, status = typed("docs/deployment.md", "docker compose").splitlines()
     try:
         # The image has already been built from the same file.

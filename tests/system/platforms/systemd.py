@@ -17,7 +17,7 @@ HOSTS = ("tenure-1", "tenure-2", "tenure-3")
 # systemd has to mount file systems, and /proc/sys stays read-only so that it cannot configure the host.
 OPTIONS = "--cap-add SYS_ADMIN --cgroupns private --security-opt apparmor=unconfined --tmpfs /run --tmpfs /tmp"
 TENURE = "env $(cat /etc/tenure/client.env) /opt/tenure/bin/tenure"
-PRIVATE_FILES = {"node.secrets": "tenure", "node.pem": "tenure", "client.secrets": "worker", "client.pem": "worker"}
+PRIVATE_FILES = {"node.secrets": "tenure", "client.secrets": "worker"}
 
 
 class Machines:
@@ -83,8 +83,6 @@ def _install(machines: Machines) -> None:
     print_line("installing the units")
     shell = machines.shell
     shell.run(typed("docs/security.md", "umask"))
-    _, _, create = typed("docs/deployment.md", "umask").partition("\n")
-    shell.run(f"names=DNS:tenure-1,DNS:tenure-2,DNS:tenure-3\n{create}")
     for host in HOSTS:
         shell.run(f"sed -i 's/^TENURE_ADVERTISE=.*/TENURE_ADVERTISE={host}:7101/' deploy/systemd/node.env")
         # The line that installs tenure needs the network, so it has run in the image.
