@@ -56,9 +56,13 @@ def _unusable(address: Address, error: OSError) -> UsageError:
 
 
 async def open_listener(
-    env: Env, address: Address, factory: Callable[[], asyncio.Protocol], make_room: Callable[[], bool]
+    env: Env,
+    address: Address,
+    factory: Callable[[], asyncio.Protocol],
+    make_room: Callable[[], bool],
+    is_flooding: Callable[[str], bool] | None = None,
 ) -> Listener:
-    """Listen on one address. See ``ports.Env.listen`` for ``make_room``.
+    """Listen on one address. See ``ports.Env.listen`` for ``make_room`` and ``is_flooding``.
 
     Raises:
         UsageError: the address cannot be used. Nothing is left open.
@@ -66,7 +70,7 @@ async def open_listener(
     try:
         if address.is_unix and await _is_alive(env, address):
             raise OSError(errno.EADDRINUSE, "in use")
-        listener = await env.listen(address, factory, make_room=make_room)
+        listener = await env.listen(address, factory, make_room=make_room, is_flooding=is_flooding)
     except OSError as error:
         raise _unusable(address, error) from error
     logger.info("listener.open address=%s", listener.address)

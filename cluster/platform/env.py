@@ -78,6 +78,7 @@ class RealEnv(LoopEnv):
         factory: Callable[[], asyncio.Protocol],
         backlog: int = 1024,
         make_room: Callable[[], bool] | None = None,
+        is_flooding: Callable[[str], bool] | None = None,
     ) -> Listener:
         if address.is_unix:
             hosts = []
@@ -90,7 +91,7 @@ class RealEnv(LoopEnv):
             if dns_error is not None:
                 self._resolver.report_fallback(address.host, hosts, dns_error)
         sockets = open_sockets(address, hosts, backlog)
-        return SocketListener(self._loop, address, sockets, factory, backlog, make_room)
+        return SocketListener(self._loop, address, sockets, factory, backlog, make_room, is_flooding)
 
     async def dial(
         self, address: Address, factory: Callable[[], asyncio.Protocol], timeout_s: float

@@ -98,11 +98,13 @@ class Env(Timers, Protocol):
         factory: Callable[[], asyncio.Protocol],
         backlog: int = 1024,
         make_room: Callable[[], bool] | None = None,
+        is_flooding: Callable[[str], bool] | None = None,
     ) -> Listener:
         """Start accepting connections.
 
         ``make_room`` is called when file descriptors run low. It must close a connection and return True, or return
-        False if it cannot.
+        False if it cannot. While connections queue up, ``is_flooding`` is called with the IP address of each one, and
+        those for which it returns True are closed at once.
         """
 
     async def dial(

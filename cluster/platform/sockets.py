@@ -16,6 +16,7 @@ import logging
 import math
 import os
 import resource
+import select
 import socket
 import stat
 from collections.abc import Callable
@@ -33,6 +34,8 @@ LOG_INTERVAL_S: Final = 60.0
 PATH_CHECK_S: Final = 0.5
 # Each iteration of the event loop accepts connections for only this long, so that a flood cannot delay Raft.
 ACCEPT_SLICE_S: Final = 0.001
+# Connections are queuing up once this many have been accepted without emptying the backlog.
+CONGESTED_AFTER: Final = 64
 RESERVED_DESCRIPTORS: Final = 32
 KEEPALIVE_IDLE_S: Final = 15
 KEEPALIVE_INTERVAL_S: Final = 5
@@ -190,11 +193,14 @@ class SocketListener:
         factory: Callable[[], asyncio.Protocol],
         backlog: int,
         make_room: Callable[[], bool] | None = None,
+        is_flooding: Callable[[str], bool] | None = None,
     ) -> None:
         self._loop = loop
         self._factory = factory
         self._backlog = backlog
         self._make_room = make_room
+        self._is_flooding = is_flooding
+        self._accepted_in_a_row = 0
         self._logged_at = -LOG_INTERVAL_S
         self._sockets = sockets
         self._retries: dict[socket.socket, asyncio.TimerHandle] = {}
@@ -237,8 +243,9 @@ class SocketListener:
         while True:
             try:
                 _check_descriptor_reserve(listening.fileno())
-                accepted, _ = listening.accept()
+                accepted, remote = listening.accept()
             except (BlockingIOError, InterruptedError):
+                self._accepted_in_a_row = 0
                 break
             except ConnectionAbortedError:
                 continue  # This client has disconnected, but others may be waiting.
@@ -248,17 +255,35 @@ class SocketListener:
                 if self._make_room is None or not self._make_room():
                     self._pause(listening, error)
                 return
-            accepted.setblocking(False)
-            release_after_fork(accepted)
-            set_options(accepted)
-            # The loop keeps only a weak reference to a task.
-            task = self._loop.create_task(self._receive(accepted))
-            self._accept_tasks.add(task)
-            task.add_done_callback(self._accept_tasks.discard)
+            self._accepted_in_a_row += 1
+            if self._should_shed(listening, remote):
+                accepted.close()
+            else:
+                self._admit(accepted)
             if boot_clock() >= until:
                 break
         if self._retries.pop(listening, None) is not None:
             logger.log(self._level, "listener.resumed address=%s", self.address)
+
+    def _should_shed(self, listening: socket.socket, remote: object) -> bool:
+        """Return whether to close a connection at once. That is far cheaper, and keeps the backlog open for others."""
+        if self._accepted_in_a_row <= CONGESTED_AFTER or self._is_flooding is None:
+            return False
+        if not isinstance(remote, tuple) or not self._is_flooding(remote[0]):
+            return False
+        # The last one in the backlog is kept. It may be a client that shares its address with a burst that has ended.
+        backlog = select.poll()
+        backlog.register(listening, select.POLLIN)
+        return bool(backlog.poll(0))
+
+    def _admit(self, accepted: socket.socket) -> None:
+        accepted.setblocking(False)
+        release_after_fork(accepted)
+        set_options(accepted)
+        # The loop keeps only a weak reference to a task.
+        task = self._loop.create_task(self._receive(accepted))
+        self._accept_tasks.add(task)
+        task.add_done_callback(self._accept_tasks.discard)
 
     async def _receive(self, accepted: socket.socket) -> None:
         if not self._sockets:

@@ -229,7 +229,7 @@ def test_an_extension_before_the_first_timers_does_not_delay_the_renewal() -> No
 
 
 def test_a_grant_that_the_io_thread_reads_for_the_caller_is_renewed() -> None:
-    """The I/O thread reads the reply with TLS, with in-memory connections, and when other calls are pending."""
+    """The I/O thread reads the reply with in-memory connections, and when other calls are pending."""
 
     async def scenario(world: World) -> None:
         turns = ThreadSwitcher(world, 0)

@@ -16,6 +16,7 @@ from tenure.cluster.net.secrets import Secrets
 from tenure.cluster.net.self_signed import SelfSignedCertificate
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Hello, Welcome
+from tenure.cluster.platform.sockets import CONGESTED_AFTER
 from tenure.cluster.protocol.codec import frame, pack, unpack
 from tenure.cluster.protocol.limits import HANDSHAKE_MAX_BYTES, PROTOCOL_VERSION
 from tenure.runtime.address import Address
@@ -217,6 +218,27 @@ def test_flood_evicts_only_connections_of_its_own_host(monkeypatch: pytest.Monke
             raw.close()
         await node.stop()
         assert not node.net._pending_handshakes._by_host
+
+    run(work)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs a second loopback address")
+@pytest.mark.shows("Q24")
+def test_flood_in_the_backlog_is_shed_and_another_host_behind_it_is_served(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tenure.cluster.net.pending_handshakes.UNAUTHENTICATED_MAX", 5)
+    monkeypatch.setattr("tenure.cluster.net.pending_handshakes.HANDSHAKE_TIMEOUT_S", 600.0)
+
+    async def work(env: RealEnv) -> None:
+        (node,) = await mesh(env, 1)
+        flood = [Raw(node.address, "127.0.0.2") for _ in range(6)]
+        assert await flood[0].read() == b""
+        flood += [Raw(node.address, "127.0.0.2") for _ in range(CONGESTED_AFTER + 1)]
+        honest = Raw(node.address)
+        await honest.shake(client())
+        assert await flood[-1].read() == b"", "eviction would have kept the newest"
+        for raw in (honest, *flood):
+            raw.close()
+        await node.stop()
 
     run(work)
 

@@ -27,6 +27,7 @@ from tenure.cluster.net.self_signed import SelfSignedCertificate, SelfSignedSess
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Hello
 from tenure.cluster.protocol.codec import frame, pack, unpack
+from tenure.jobs import Run
 from tenure.runtime.address import Address
 from tenure.runtime.errors import AuthenticationError, UsageError
 from tests.cluster.net.support import SECRET, Node, Raw, addresses, client, is_served, mesh, run, until
@@ -101,7 +102,7 @@ def test_capture_shows_lease_names_and_job_arguments_only_without_a_secret(secre
         coordinator = stack.enter_context(tenure.connect(list(taps.values()), secret=secret, timeout=30))
 
         @tenure.job(coordinator, "ship")
-        def ship(run: tenure.Run, order: str) -> None: ...
+        def ship(run: Run, order: str) -> None: ...
 
         assert coordinator.acquire(LEASE) is not None
         ship.submit("1", ARGUMENT)

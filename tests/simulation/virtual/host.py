@@ -190,8 +190,9 @@ class SimEnv:
         factory: Callable[[], asyncio.Protocol],
         backlog: int = 1024,
         make_room: Callable[[], bool] | None = None,
+        is_flooding: Callable[[str], bool] | None = None,
     ) -> Listening:
-        del backlog, make_room
+        del backlog, make_room, is_flooding
         if address.host in ANY_HOSTS:
             address = Address(self._host.name, address.port)
         if str(address) in self._host.network.listeners:

@@ -66,7 +66,7 @@ def test_bursts_depose_no_leader_and_cost_no_lease(group: NodeGroup) -> None:
     term = term_of(leader)
     hello = tls_hello()
     with tenure.connect(group.endpoints, **leader.access) as holder:
-        lease = holder.acquire("held")
+        lease = holder.acquire("held", auto_extend=True)
         assert lease is not None
         for _ in range(BURSTS):
             with ExitStack() as stack:
