@@ -339,10 +339,10 @@ def check_one_backend(given: Mapping[str, Any], environ: Variables, label: Calla
         if values["target"] and values[name] and not _targets_own_group(values):
             raise _two_backends(sources["target"], sources[name])
     if given.get("target") is not None:
-        _check_replaced_target(given["target"], sources["target"], CONNECT.text_in(environ))
+        check_replaced_target(given["target"], sources["target"], CONNECT.text_in(environ))
 
 
-def _check_replaced_target(target: object, source: str, replaced: str) -> None:
+def check_replaced_target(target: object, source: str, replaced: str) -> None:
     """Keep a target in the code from winning silently over another one in ``TENURE_CONNECT``.
 
     A SQLite file in place of a shared store is refused, because each replica would lead. Tests and migrations have

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import inspect
 import os
+import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -217,3 +219,23 @@ def test_dashboard_reads_its_passwords_from_the_commands_variables() -> None:
     operator = Operator()
     operator.variables["TENURE_ADMIN_PASSWORD"] = "short"
     assert "16" in operator.run("web --connect memory:", None)
+
+
+DJANGO = """
+from django.conf import settings
+settings.configure(
+    DATABASES={"default": {"ENGINE": "django.db.backends.postgresql", "NAME": "shop"}},
+    TENURE={"CONNECT": "sqlite:///tenure.db"},
+)
+from tenure.integrations.django._settings import project_settings
+project_settings()
+"""
+
+
+@pytest.mark.shows("Q10")
+def test_sqlite_file_in_the_settings_does_not_replace_the_database_of_django() -> None:
+    pytest.importorskip("django")
+    pytest.importorskip("psycopg")
+    export(connect="database")
+    done = subprocess.run([sys.executable, "-c", DJANGO], capture_output=True, text=True, timeout=120, check=False)
+    assert "CONNECT is a SQLite file" in done.stderr

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import concurrent.futures
 import contextlib
 import re
 import signal
@@ -135,7 +134,7 @@ def test_blocking_daemon_hands_over_when_it_dies_and_is_shut_down_when_it_must_s
             events.append("ended")
 
     def printed(coordinator: tenure.Coordinator) -> Any:
-        names = {"concurrent": concurrent, "tenure": tenure, "coordinator": coordinator, "Daemon": Daemon}
+        names = {"tenure": tenure, "coordinator": coordinator, "Daemon": Daemon}
         exec(EXAMPLES["own-thread"], names)
         return names["consume"]
 

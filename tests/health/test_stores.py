@@ -159,6 +159,8 @@ def test_schedules_need_no_answer_unless_a_pause_was_lost(
         eventually(lambda: ticks and list(coordinator.records.list(JOB_REGISTRATIONS)), WITHIN_S)
         for number in range(FIRST_PAGE):
             coordinator.records.put(f"{SCHEDULER_RECORDS}other/{number}", b"")
+        coordinator.jobs.pause("tick")
+        coordinator.jobs.resume("tick")
         restart_empty()
         await_problems(coordinator)
         coordinator.jobs.pause("tick")

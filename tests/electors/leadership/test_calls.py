@@ -223,6 +223,21 @@ def test_handover_also_ends_a_gathered_loop_that_sends_no_heartbeats(service: Se
     assert flushes[-1] <= second.times[0]
 
 
+@pytest.mark.shows("Q1")
+def test_loop_that_swallows_the_error_of_a_child_task_is_still_cancelled(service: Service) -> None:
+    async def work() -> None:
+        while True:
+            try:
+                await asyncio.wait_for(consume(1), 30)
+            except Exception:
+                await asyncio.sleep(30)
+
+    Replica(service, work).close()
+    second = Replica(service, consume)
+    service.wait(11)
+    assert second.runner.is_leader
+
+
 def test_loop_that_catches_the_error_of_each_heartbeat_cannot_block_its_event_loop(service: Service) -> None:
     errors: list[Exception] = []
 

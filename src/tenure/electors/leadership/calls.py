@@ -173,7 +173,6 @@ class WatchedCall:
         self._clock = lease._state.owner.clock
         self._is_judged = not rules.is_endless
         self._stop_timer: asyncio.TimerHandle | None = None
-        self._cancel: Callable[[], object] | None = None
         self._refused_heartbeats = 0
         self.began_at = self.heartbeat_at = self._alive_until = self._clock()
         if rules.late_after_s < math.inf:
@@ -305,7 +304,6 @@ class WatchedCall:
 
     def ask_to_stop(self, cancel: Callable[[], object], *, is_closing: bool) -> None:
         """Stop the call for a planned handover, as ``stop_times`` says."""
-        self._cancel = cancel
         now = self._clock()
         times = partial(
             stop_times, self.rules, self.listens, is_closing=is_closing, asked_at=now, began_at=self.began_at
@@ -326,12 +324,15 @@ class WatchedCall:
             self._stop_in(cancel_at - now, cancel)
 
     def _stop_here(self) -> NoReturn:
+        is_first = self.stopping is not Stopping.STOPPED
         self.stopping = Stopping.STOPPED
-        task = _current_task()
-        is_child_task = task is not None and task.get_loop() is self._loop and task is not self._task()
-        if self.rules.is_endless and is_child_task and self._cancel is not None:
-            # A ``TaskGroup`` would cancel the other loops now, but ``gather`` would leave them running for good.
-            self._cancel()
+        task, own_task = _current_task(), self._task()
+        is_child_task = task is not None and task.get_loop() is self._loop and task is not own_task
+        was_cancelled_at_once = self.listens is Listens.NOT_AT_ALL
+        if self.rules.is_endless and is_first and is_child_task and not was_cancelled_at_once and own_task is not None:
+            # A ``TaskGroup`` would cancel the other loops now, but ``gather`` would leave them running for good. The
+            # cancellation that ``stop_times`` has planned still follows, because this one may be swallowed.
+            own_task.cancel()
         raise NotLeaderError(f"the lease {self.lease.name!r} is being handed over", "let this error end the call")
 
     def _stop_in(self, delay_s: float, step: Callable[[], object]) -> None:
@@ -360,7 +361,6 @@ class WatchedCall:
             self._stop_timer.cancel()
         # A success that the watchdog has just found must not be reported after the failure.
         self._on_success = None
-        self._cancel = None
 
 
 def _current_task() -> asyncio.Task[object] | None:

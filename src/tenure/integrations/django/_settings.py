@@ -11,6 +11,7 @@ from urllib.parse import quote, urlencode
 from django.conf import settings
 from django.db import DEFAULT_DB_ALIAS, connections
 
+from tenure._settings import CONNECT, check_replaced_target
 from tenure.integrations._environment import checked, target_of
 from tenure.runtime.errors import UsageError
 
@@ -43,6 +44,8 @@ def project_settings() -> dict[str, Any]:
     if target == "database":
         url = url_of(connections[DEFAULT_DB_ALIAS])
         found["CONNECT"] = f"{url}{'&' if '?' in url else '?'}{parameters}" if parameters and url != "local" else url
+    elif isinstance(found.get("CONNECT"), str) and CONNECT.text_in(os.environ).partition("?")[0] == "database":
+        check_replaced_target(found["CONNECT"], "CONNECT", url_of(connections[DEFAULT_DB_ALIAS]))
     return found
 
 

@@ -209,7 +209,7 @@ class Grace:
         if draft.seen.epoch == documents.epoch and self._must_record(durability):
             root.durability = durability
         losses.report_emptied(root, self.root.created)
-        if documents.records.has_seen_data:
+        if documents.records.has_seen_data or documents.records.paused:
             losses.report_records(root, self._known[1], existed=True)
         elif any(each.outage_at - self._without_records_at <= LOOK_COUNTS_S for each in documents.write_log.evidence):
             losses.report_records(root, self._known[1], existed=False)

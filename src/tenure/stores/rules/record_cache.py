@@ -7,6 +7,7 @@ from collections import OrderedDict
 from typing import Final, NamedTuple
 
 from tenure.core.bookkeeping import is_application_data
+from tenure.core.limits import JOB_CONTROLS
 from tenure.stores.rules.bodies import RecordBody
 from tenure.stores.store import RECORDS, Seen
 
@@ -32,6 +33,7 @@ class RecordCache:
 
     Attributes:
         has_seen_data: this process has read or written a record of the application.
+        paused: the keys of the records that paused a job when this process last saw them.
     """
 
     def __init__(self, enabled: bool) -> None:
@@ -39,11 +41,21 @@ class RecordCache:
         self._entries: OrderedDict[str, Cached] = OrderedDict()
         self._bytes = 0
         self.has_seen_data = False
+        self.paused: set[str] = set()
 
     def notice(self, key: str, body: RecordBody) -> None:
-        """Update ``has_seen_data`` for a record that the store returned."""
-        if not self.has_seen_data and body.value is not None:
-            self.has_seen_data = is_application_data(key.removeprefix(RECORDS), base64.b64decode(body.value))
+        """Update ``has_seen_data`` and ``paused`` for a record that the store returned."""
+        # A record that is missing may have been lost.
+        if self.has_seen_data or body.value is None:
+            return
+        name = key.removeprefix(RECORDS)
+        matters = is_application_data(name, base64.b64decode(body.value))
+        if not name.startswith(JOB_CONTROLS):
+            self.has_seen_data = matters
+        elif matters:
+            self.paused.add(key)
+        else:
+            self.paused.discard(key)
 
     def remember(self, key: str, seen: Seen, body: RecordBody) -> None:
         """Cache a record that the store returned. ``body`` must not be modified afterwards."""
