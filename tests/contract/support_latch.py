@@ -53,5 +53,11 @@ class Latch:
         return elected
 
     def do(self, operation: str, *args: Any) -> Any:
-        result = getattr(self.latch, operation)(*args)
-        return result if self.loop is None else asyncio.run_coroutine_threadsafe(result, self.loop).result(TIMEOUT_S)
+        method = getattr(self.latch, operation)
+        if self.loop is None:
+            return method(*args)
+
+        async def on_loop() -> Any:
+            return method() if operation == "start" else await method(*args)
+
+        return asyncio.run_coroutine_threadsafe(on_loop(), self.loop).result(TIMEOUT_S)

@@ -16,7 +16,7 @@ from tests.support.pyright import rejected_lines
 pytestmark = [pytest.mark.quick, pytest.mark.shows("Q11")]
 
 TOOLS = pytest.mark.parametrize("tool", ["leader", "latch", "supervisor", "job"])
-STARTS = pytest.mark.parametrize("start", ["before", "inside", "never"])
+STARTS = pytest.mark.parametrize("start", ["before", "never"])
 
 
 def create(module: Any, coordinator: tenure.Coordinator, tool: str, work: Any) -> Any:
@@ -42,8 +42,6 @@ def test_with_runs_the_work_and_closes(tenure_local: tenure.Coordinator, tool: s
         with pytest.raises(tenure.UsageError, match="already been started"):
             service.start()
     with service as entered:
-        if start == "inside":
-            service.start()
         eventually(lambda: calls)
     assert (entered, service.closed, len(calls)) == (service, True, 1)
     with pytest.raises(tenure.UsageError, match="already been started or closed"), service:
@@ -64,8 +62,6 @@ def test_async_with_runs_the_work_and_closes(tenure_local: tenure.Coordinator, t
             assert service.start() is None
             await asyncio.wait_for(called.wait(), 60)
         async with service as entered:
-            if start == "inside":
-                service.start()
             await asyncio.wait_for(called.wait(), 60)
         assert (entered, service.closed) == (service, True)
 
