@@ -217,3 +217,30 @@ def test_extra_run_repeats_nobody_within_its_period_and_says_so(
         sweep_now(mail)
         (found,) = children(tenure_fake, first)
         assert (found.counts, found.missing, len(sent)) == ({}, 2, 4)
+
+
+@pytest.mark.parametrize("method", ["submit", "submit_many", "by name"])
+@pytest.mark.parametrize(("retention", "repeats"), [(300, 2), (900, 1)])
+def test_next_scheduled_run_can_use_expired_ids_again(
+    tenure_fake: FakeCoordinator, method: str, retention: float, repeats: int
+) -> None:
+    sent: list[str] = []
+    mail = tenure.job(tenure_fake, "mail", retention=retention)(lambda run: sent.append(run.id))
+
+    @tenure.job(tenure_fake, "job", every=600)
+    def parent(run: Run) -> None:
+        if method == "submit":
+            mail.submit("ada")
+        elif method == "submit_many":
+            mail.submit_many([("ada",)])
+        else:
+            tenure_fake.jobs.submit("mail", "ada")
+
+    with JobDriver([parent, mail]) as driver:
+        driver.advance(1199 - driver.now().timestamp() % 600)
+        sweep_now(mail)
+        tenure_fake.jobs.run_now("job")
+        driver.advance(0)
+        assert len(sent) == 1
+        driver.advance(2)
+        assert len(sent) == repeats

@@ -76,6 +76,19 @@ def _next_time(plan: Plan, after: float) -> float:
     return plan.after(ms_of(after)) / 1000
 
 
+def follows_long_period(storage: JobStorage, retention: float) -> bool:
+    """Return whether a scheduled run is submitting, and its previous time was more than ``retention`` seconds earlier.
+
+    The previous run's children have then been kept beyond their retention, and no sweep has had time to delete them.
+    """
+    if (parent := _parent(storage)) is None or (plan := parent.job.options.plan) is None:
+        return False
+    origin = parent.run.origin
+    if origin.due_ms is None or origin.requested:
+        return False
+    return origin.due_ms - plan.newest(origin.due_ms - 1) > ms_of(retention)
+
+
 def must_be_awaited(method: AsyncF) -> AsyncF:
     """Decorate an ``async def`` so that a run fails if it calls the method and does not await the result."""
 
