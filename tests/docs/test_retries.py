@@ -24,7 +24,10 @@ class RefusingServer(MailServer):
     ("reply", "raised"),
     [
         ("550 5.1.1 User unknown", tenure.Cancel),
-        ("550 No such user", tenure.Cancel),
+        ("501 5.1.3 Bad recipient address syntax", tenure.Cancel),
+        ("556 5.1.10 Recipient address has null MX", tenure.Cancel),
+        ("550 relay not permitted", tenure.NotDone),
+        ("553 5.1.8 Sender address rejected", tenure.NotDone),
         ("451 4.3.0 Try again later", tenure.NotDone),
         ("530 Authentication required", tenure.NotDone),
         ("554 5.7.1 Relay access denied", tenure.NotDone),
