@@ -96,3 +96,16 @@ def test_calls_that_are_safe_to_repeat_are_not_slowed_down(tenure_fake: FakeCoor
 def test_calls_with_a_lookup_open_it_but_are_not_in_doubt_yet(tenure_fake: FakeCoordinator) -> None:
     found = count_states(tenure_fake, lambda run: run.step("send", fail, lookup=lambda key: None), 30)
     assert found == {"waiting": OPENS_AFTER, "ready": 30 - OPENS_AFTER}
+
+
+def test_retries_of_bad_entries_do_not_starve_the_others(tenure_fake: FakeCoordinator) -> None:
+    served: list[str] = []
+
+    @tenure.job(tenure_fake, "mail")
+    def mail(run: Run, number: int) -> None:
+        run.step("send", fail if number < 25 else served.append, lookup=lambda key: None, repeat_after=60)
+
+    tenure.job(tenure_fake, "job", cron="@daily")(lambda run: mail.submit_many((n, n) for n in range(30))).run("a")
+    with JobDriver(mail, raise_errors=False) as driver:
+        driver.advance(15 * PAUSE_MAX_S)
+    assert len(served) == 5

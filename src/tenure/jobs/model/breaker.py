@@ -1,6 +1,7 @@
 """The circuit breaker, which keeps an outage of a service from putting a whole backlog in doubt.
 
-It only counts the calls that are not safe to repeat, because any other call is simply retried.
+It only counts the calls that are not safe to repeat, because any other call is simply retried. Nor does it count
+a step that fails again after its lookup, because the retries of a few bad entries would then use up every probe.
 """
 
 from __future__ import annotations
