@@ -14,6 +14,7 @@ import tenure
 from tenure.jobs import AsyncRun, Job, Run, sweep
 from tenure.jobs.admin import search
 from tenure.jobs.admin.children import Children, read_children
+from tenure.jobs.admin.status import PILED_UP_AFTER_S
 from tenure.jobs.attempt.parent import CHILD_JOBS_MAX, DEADLINE_MAX_S
 from tenure.jobs.storage import JobStorage
 from tenure.runtime.steps import without_loop
@@ -64,14 +65,15 @@ def test_single_runs_and_retries_go_before_the_list(tenure_fake: FakeCoordinator
 
 
 @pytest.mark.parametrize("every", [60, 366 * DAY])
-def test_deadline_is_the_next_scheduled_time_and_is_inherited(tenure_fake: FakeCoordinator, every: float) -> None:
+def test_deadline_is_one_period_away_and_is_inherited(tenure_fake: FakeCoordinator, every: float) -> None:
     last = tenure.job(tenure_fake, "job")(print)
     middle = tenure.job(tenure_fake, "middle")(lambda run: last.submit(run.id))
+    tenure_fake.clock.advance((58 - JobStorage(tenure_fake).now()) % 60)
     tenure.job(tenure_fake, "first", every=every)(lambda run: middle.submit("scheduled")).run("a")
     middle.submit("unscheduled")
     work(middle)
     now = JobStorage(tenure_fake).now()
-    expected = min((now // every + 1) * every, now + DEADLINE_MAX_S)
+    expected = now + min(every, DEADLINE_MAX_S)
     deadlines = [stored(tenure_fake, id).origin.deadline for id in ("scheduled", "unscheduled")]
     assert deadlines == [pytest.approx(expected, abs=0.01, rel=0), 0]
 
@@ -90,15 +92,34 @@ def test_children_of_a_poller_that_fall_behind_are_overdue(tenure_fake: FakeCoor
     assert seen == [False, False, True, False]
 
 
+def test_resumed_list_gets_its_time_again(tenure_fake: FakeCoordinator) -> None:
+    seen = []
+
+    @tenure.job(tenure_fake, "mail", late_after=10)
+    def mail(run: Run) -> None:
+        tenure_fake.clock.advance(8)
+        seen.append("mail:overdue" in problem_ids(tenure_fake))
+
+    parent_of(tenure_fake, mail, lambda run: list("abcde"), every=20).run("a")
+    tenure_fake.jobs.pause("mail")
+    tenure_fake.clock.advance(3 * DAY)
+    tenure_fake.jobs.resume("mail")
+    work(mail)
+    assert seen == [False, False, False, True, False]
+
+
 @pytest.mark.shows("Q19")
-def test_second_list_behind_a_paused_job_is_reported(tenure_fake: FakeCoordinator) -> None:
+@pytest.mark.parametrize(("every", "size", "quiet_s"), [(DAY, 150, DAY), (3600, 1, PILED_UP_AFTER_S)])
+def test_lists_that_pile_up_behind_a_paused_job_are_reported(
+    tenure_fake: FakeCoordinator, every: float, size: int, quiet_s: float
+) -> None:
     mail = tenure.job(tenure_fake, "mail")(print)
-    parent = parent_of(tenure_fake, mail, lambda run: [f"{run.id}:{number}" for number in range(150)], every=3600)
+    parent = parent_of(tenure_fake, mail, lambda run: [f"{run.id}:{number}" for number in range(size)], every=every)
     with JobDriver([parent, mail]) as driver:
         tenure_fake.jobs.pause("mail")
-        driver.advance(3600)
+        driver.advance(quiet_s)
         assert problem_ids(tenure_fake) == []
-        driver.advance(3600)
+        driver.advance(2 * every)
         (problem,) = tenure_fake.jobs.problems()
         assert (problem.id, "job keeps submitting" in problem.message) == ("mail:overdue", True)
         tenure_fake.jobs.pause("job")

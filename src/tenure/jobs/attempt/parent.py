@@ -9,7 +9,7 @@ a child's work, for three reasons:
    may be lost. See ``Claim.confirm_submissions``.
 3. The cleanup keeps a finished child until its parent has finished too, so its id stays in use. See ``sweep.py``.
 
-A parent can submit hours of work at once, so a child has a *deadline*, which is its parent's next scheduled time. The
+A parent can submit hours of work at once, so a child has a *deadline*, one period of its parent's schedule away. The
 queue is ordered by it, so that retries and single runs go before the list, and ``late_after`` counts from it.
 """
 
@@ -26,7 +26,7 @@ from tenure.jobs.attempt.claim import ClaimLost, EndAttempt
 from tenure.jobs.attempt.invocation import Invocation, current_invocation
 from tenure.jobs.model import incidents, states
 from tenure.jobs.model.records import StoredRun, Submitted
-from tenure.jobs.model.times import Plan, ms_of
+from tenure.jobs.model.times import ms_of
 from tenure.jobs.storage import JobStorage
 from tenure.runtime import logs
 
@@ -63,17 +63,16 @@ def adopt(storage: JobStorage, child: StoredRun) -> None:
 
 
 def _deadline_of_children(parent: Invocation) -> float:
-    """Return the parent's next scheduled time. A parent without a schedule passes on its own deadline, if any."""
+    """Return the time one period after the attempt began. A parent without a schedule passes on its own deadline."""
     if (plan := parent.job.options.plan) is None:
         return parent.run.origin.deadline
-    # A run that is late, or makes up a skipped time, needs as long for its list as any other.
-    began = max(parent.run.execution.attempt_began or 0.0, (parent.run.origin.due_ms or 0) / 1000)
-    return min(_next_time(plan, began), began + DEADLINE_MAX_S)
-
-
-@functools.lru_cache(16)
-def _next_time(plan: Plan, after: float) -> float:
-    return plan.after(ms_of(after)) / 1000
+    claim = parent.claim
+    if claim.children_deadline is None:
+        # An extra run, or one that is late, needs as long for its list as any other.
+        began = max(parent.run.execution.attempt_began or 0.0, (parent.run.origin.due_ms or 0) / 1000)
+        period_s = (plan.after(ms_of(began)) - plan.newest(ms_of(began))) / 1000
+        claim.children_deadline = began + min(period_s, DEADLINE_MAX_S)
+    return claim.children_deadline
 
 
 def follows_long_period(storage: JobStorage, retention: float) -> bool:
