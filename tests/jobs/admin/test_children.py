@@ -146,6 +146,18 @@ def test_submission_that_is_not_awaited_fails_the_parent(
     assert (problem.id, "without awaiting a submission" in problem.message) == ("job:failed", True)
 
 
+def test_submission_that_is_left_to_a_task_fails_the_parent(tenure_fake: FakeCoordinator) -> None:
+    """Nothing would retry such a submission if it failed, or if the worker died, after the parent had completed."""
+    mail = tenure.aio.job(tenure_fake.aio, "mail")(lambda run: asyncio.sleep(0))
+    tasks = []
+
+    @tenure.aio.job(tenure_fake.aio, "job")
+    async def parent(run: AsyncRun) -> None:
+        tasks.append(asyncio.create_task(mail.submit("1")))
+
+    assert asyncio.run(parent.run("a")).state == "failed"
+
+
 def test_awaited_submissions_complete_the_parent(tenure_fake: FakeCoordinator) -> None:
     mail = tenure.aio.job(tenure_fake.aio, "mail")(lambda run: asyncio.sleep(0))
 
