@@ -14,6 +14,7 @@ import tenure
 from tenure.jobs import AsyncRun, Job, Run, sweep
 from tenure.jobs.admin import search
 from tenure.jobs.admin.children import Children, read_children
+from tenure.jobs.admin.status import PILED_UP_AFTER_S
 from tenure.jobs.attempt.parent import CHILD_JOBS_MAX, DEADLINE_MAX_S
 from tenure.jobs.storage import JobStorage
 from tenure.runtime.steps import without_loop
@@ -64,14 +65,15 @@ def test_single_runs_and_retries_go_before_the_list(tenure_fake: FakeCoordinator
 
 
 @pytest.mark.parametrize("every", [60, 366 * DAY])
-def test_deadline_is_the_next_scheduled_time_and_is_inherited(tenure_fake: FakeCoordinator, every: float) -> None:
+def test_deadline_is_one_period_away_and_is_inherited(tenure_fake: FakeCoordinator, every: float) -> None:
     last = tenure.job(tenure_fake, "job")(print)
     middle = tenure.job(tenure_fake, "middle")(lambda run: last.submit(run.id))
+    tenure_fake.clock.advance((58 - JobStorage(tenure_fake).now()) % 60)
     tenure.job(tenure_fake, "first", every=every)(lambda run: middle.submit("scheduled")).run("a")
     middle.submit("unscheduled")
     work(middle)
     now = JobStorage(tenure_fake).now()
-    expected = min((now // every + 1) * every, now + DEADLINE_MAX_S)
+    expected = now + min(every, DEADLINE_MAX_S)
     deadlines = [stored(tenure_fake, id).origin.deadline for id in ("scheduled", "unscheduled")]
     assert deadlines == [pytest.approx(expected, abs=0.01, rel=0), 0]
 
@@ -90,15 +92,34 @@ def test_children_of_a_poller_that_fall_behind_are_overdue(tenure_fake: FakeCoor
     assert seen == [False, False, True, False]
 
 
+def test_resumed_list_gets_its_time_again(tenure_fake: FakeCoordinator) -> None:
+    seen = []
+
+    @tenure.job(tenure_fake, "mail", late_after=10)
+    def mail(run: Run) -> None:
+        tenure_fake.clock.advance(8)
+        seen.append("mail:overdue" in problem_ids(tenure_fake))
+
+    parent_of(tenure_fake, mail, lambda run: list("abcde"), every=20).run("a")
+    tenure_fake.jobs.pause("mail")
+    tenure_fake.clock.advance(3 * DAY)
+    tenure_fake.jobs.resume("mail")
+    work(mail)
+    assert seen == [False, False, False, True, False]
+
+
 @pytest.mark.shows("Q19")
-def test_second_list_behind_a_paused_job_is_reported(tenure_fake: FakeCoordinator) -> None:
+@pytest.mark.parametrize(("every", "size", "quiet_s"), [(DAY, 150, DAY), (3600, 1, PILED_UP_AFTER_S)])
+def test_lists_that_pile_up_behind_a_paused_job_are_reported(
+    tenure_fake: FakeCoordinator, every: float, size: int, quiet_s: float
+) -> None:
     mail = tenure.job(tenure_fake, "mail")(print)
-    parent = parent_of(tenure_fake, mail, lambda run: [f"{run.id}:{number}" for number in range(150)], every=3600)
+    parent = parent_of(tenure_fake, mail, lambda run: [f"{run.id}:{number}" for number in range(size)], every=every)
     with JobDriver([parent, mail]) as driver:
         tenure_fake.jobs.pause("mail")
-        driver.advance(3600)
+        driver.advance(quiet_s)
         assert problem_ids(tenure_fake) == []
-        driver.advance(3600)
+        driver.advance(2 * every)
         (problem,) = tenure_fake.jobs.problems()
         assert (problem.id, "job keeps submitting" in problem.message) == ("mail:overdue", True)
         tenure_fake.jobs.pause("job")
@@ -123,6 +144,18 @@ def test_submission_that_is_not_awaited_fails_the_parent(
     work(declare(tenure_fake, "job", every=60)(forgetful), seconds=60)
     (problem,) = tenure_fake.jobs.problems()
     assert (problem.id, "without awaiting a submission" in problem.message) == ("job:failed", True)
+
+
+def test_submission_that_is_left_to_a_task_fails_the_parent(tenure_fake: FakeCoordinator) -> None:
+    """Nothing would retry such a submission if it failed, or if the worker died, after the parent had completed."""
+    mail = tenure.aio.job(tenure_fake.aio, "mail")(lambda run: asyncio.sleep(0))
+    tasks = []
+
+    @tenure.aio.job(tenure_fake.aio, "job")
+    async def parent(run: AsyncRun) -> None:
+        tasks.append(asyncio.create_task(mail.submit("1")))
+
+    assert asyncio.run(parent.run("a")).state == "failed"
 
 
 def test_awaited_submissions_complete_the_parent(tenure_fake: FakeCoordinator) -> None:
@@ -217,3 +250,30 @@ def test_extra_run_repeats_nobody_within_its_period_and_says_so(
         sweep_now(mail)
         (found,) = children(tenure_fake, first)
         assert (found.counts, found.missing, len(sent)) == ({}, 2, 4)
+
+
+@pytest.mark.parametrize("method", ["submit", "submit_many", "by name"])
+@pytest.mark.parametrize(("retention", "repeats"), [(300, 2), (900, 1)])
+def test_next_scheduled_run_can_use_expired_ids_again(
+    tenure_fake: FakeCoordinator, method: str, retention: float, repeats: int
+) -> None:
+    sent: list[str] = []
+    mail = tenure.job(tenure_fake, "mail", retention=retention)(lambda run: sent.append(run.id))
+
+    @tenure.job(tenure_fake, "job", every=600)
+    def parent(run: Run) -> None:
+        if method == "submit":
+            mail.submit("ada")
+        elif method == "submit_many":
+            mail.submit_many([("ada",)])
+        else:
+            tenure_fake.jobs.submit("mail", "ada")
+
+    with JobDriver([parent, mail]) as driver:
+        driver.advance(1199 - driver.now().timestamp() % 600)
+        sweep_now(mail)
+        tenure_fake.jobs.run_now("job")
+        driver.advance(0)
+        assert len(sent) == 1
+        driver.advance(2)
+        assert len(sent) == repeats
