@@ -78,7 +78,7 @@ MUTANTS = {
         events.failover,
     ),
     "children never expire": _mutant(
-        patched(sweep._Sweep, "_is_open", mock.AsyncMock(return_value=True)),
+        patched(sweep._Parents, "_is_open", mock.AsyncMock(return_value=True)),
         "keys-monthly-store",
         "Violation: storage:",
         days=120,

@@ -18,7 +18,7 @@ from tenure.jobs.execution.slots import Slots
 from tenure.jobs.model import incidents, states
 from tenure.jobs.model.records import Step, StoredRun
 from tenure.jobs.storage import JobStorage
-from tenure.jobs.sweep import _Sweep
+from tenure.jobs.sweep import _Parents
 from tenure.jobs.transactions.outbox import OutboxMover
 from tenure.jobs.worker import served
 from tenure.jobs.worker.dispatcher import JobDispatcher
@@ -122,7 +122,7 @@ MUTANTS = {
         SAFETY + "not happened",
     ),
     "a child is deleted before its parent has finished": Mutant(
-        patched(_Sweep, "_is_open", _nothing), scripts.parent_dies_after_the_retention_of_its_child, SAFETY + "twice"
+        patched(_Parents, "_is_open", _nothing), scripts.parent_dies_after_the_retention_of_its_child, SAFETY + "twice"
     ),
     "a rescue ignores the run's lease": Mutant(
         patched(rescue, "run_lease_name", lambda run: "job/other"),
