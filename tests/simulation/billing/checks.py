@@ -34,7 +34,7 @@ CAUSES = {
     "failed": {*OUTAGES, "peak"},
     "retrying": {*OUTAGES, "peak"},
     "in_doubt": {"service down", "kill", "failover", "backend down"},
-    "overdue": {*OUTAGES, "workers down", "failover", "peak"},
+    "overdue": {*OUTAGES, "workers down", "failover", "peak", "only the child paused"},
     "skipped": {*OUTAGES, "workers down", "failover", "peak", "pause"},
 }
 

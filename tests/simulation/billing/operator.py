@@ -143,7 +143,10 @@ class Operator:
 
     async def pause_or_resume(self) -> None:
         if self._shop.conditions["pause"]:
-            await self._jobs.pause(self._world.random.choice((self._name, self._child)))
+            name = self._world.random.choice((self._name, self._child))
+            if name != self._name:
+                self._world.judge.disturbed("only the child paused")
+            await self._jobs.pause(name)
         else:
             await self._jobs.resume(self._name)
             await self._jobs.resume(self._child)
