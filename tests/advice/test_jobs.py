@@ -47,7 +47,10 @@ def test_runs_have_failed(
         assert "second" in operator.follow("job_runs.cancel: jobs list", question, "", 1)
 
 
-def test_lists_pile_up_behind_a_paused_job(shop: tenure.Coordinator, operator: Operator) -> None:
+def test_lists_pile_up_behind_a_paused_job(
+    shop: tenure.Coordinator, operator: Operator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tenure.jobs.admin.status.PILED_UP_AFTER_S", 0.01)
     mail = tenure.job(shop, "mail", late_after=0.01)(lambda run: None)
     parent = tenure.job(shop, "mails", every=0.1)(lambda run: mail.submit(f"{run.id}:ada"))
     mail.run("first")

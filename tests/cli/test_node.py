@@ -82,6 +82,7 @@ def test_options_come_from_the_environment(tmp_path: Path) -> None:
         "TENURE_SINGLE": "1",
         "TENURE_EPHEMERAL": "yes",
         "TENURE_LOG_FORMAT": "json",
+        "TENURE_LOG_LEVEL": "debug",
     }
     with running([], tmp_path, env) as process:
         process.terminate()

@@ -136,7 +136,7 @@ def test_request_is_redirected_to_leader(tenure_group: NodeGroup, tmp_path: Path
     shop = FILES["shop.py"].replace("Tenure()", "Tenure(url=os.environ['URL'])")
     routes = FILES["routes.py"].replace('only_leader("prices")', 'only_leader("prices", redirect=True)')
     path = "/prices/reset?all=1"
-    with Servers(tmp_path, {"shop.py": shop, "routes.py": routes}) as servers:
+    with Servers(tmp_path, FILES | {"shop.py": shop, "routes.py": routes}) as servers:
         command = "URL=http://127.0.0.1:PORT uvicorn routes:app --port PORT"
         both: Sequence[str] = [serve(servers, command, tenure_group.endpoints) for _ in range(2)]
 

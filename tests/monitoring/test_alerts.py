@@ -198,6 +198,7 @@ def test_problem_alerts_and_panels_work_on_a_store(tmp_path: Path) -> None:
 
     with shop(f"sqlite:///{tmp_path}/shop.db") as coordinator, ExitStack() as page:
         tenure.job(coordinator, "lost", late_after=0.001)(print).submit("a")
+        page.enter_context(tenure.leader(coordinator, "poller", pause=3600)(lambda: None))
         address = page.enter_context(serving(coordinator)).removeprefix("http://")
         with prometheus(tmp_path, [address], read(PROBLEM_RULES), PAGE) as server:
             expected = {
@@ -206,6 +207,6 @@ def test_problem_alerts_and_panels_work_on_a_store(tmp_path: Path) -> None:
                 ("TenureUrgentProblem", "lost"),
             }
             eventually(lambda: server.alerts() == expected, 60.0, "three alerts")
-            assert all(map(server.query, JOB_QUERIES))
+            eventually(lambda: all(map(server.query, JOB_QUERIES)), 60.0, "every panel has data")
             page.close()
             eventually(lambda: server.alerts() == {("TenureHealthUnknown", "")}, 60.0, "the dashboard is down")

@@ -162,7 +162,7 @@ def test_the_pages_show_who_leads_and_why_and_who_votes(
     url = stack.enter_context(serving(fleet.connect(role="admin")))
 
     browser.open(url, ADMIN)
-    browser.sees(row("order-consumer"), "Leader · RankedStrategy Led web-1", "web-2 and 2 more")
+    browser.sees(row("order-consumer"), "Leader · RankedStrategy Led", "web-1 elected", "web-2 and 2 more")
     browser.sees(row("search-indexer"), "Latch · 2 leaders Led web-1 and web-2 web-4 and web-5")
     browser.sees("#headline.good", "No problems")
     browser.press("order-consumer")
