@@ -21,7 +21,7 @@ def test_record_of_a_beat_entry() -> None:
     entry = scheduler.Entry(
         "report", "tasks.report", last_run_at=NOON, total_run_count=3, schedule=60, app=scheduler.app
     )
-    assert scheduler._key(entry) == "celery-beat/845e91831319e89c4d656bdb80c278ac"
+    assert scheduler._key(entry) == "tenure.scheduler/celery-beat/845e91831319e89c4d656bdb80c278ac"
     assert scheduler._encode(entry) == b"2027-01-01T12:00:00+00:00 3 None True"
 
 
@@ -35,6 +35,6 @@ def test_record_of_an_apscheduler_job(tenure_local: tenure.Coordinator) -> None:
         for added in (None, 0.0):
             RunClaims(tenure_local.records, "jobs").claim(job, "default", NOON.replace(second=1), lease, added)
     assert {key: record.value for key, record in tenure_local.records.list()} == {
-        "jobs/6c5fff8de99575e8f52c221233c4e061": b"1798804800.0 1798804801.0",
-        "jobs/stored/6c5fff8de99575e8f52c221233c4e061": b"1798804800.0 1798804801.0",
+        "tenure.scheduler/jobs/6c5fff8de99575e8f52c221233c4e061": b"1798804800.0 1798804801.0",
+        "tenure.scheduler/jobs/stored/6c5fff8de99575e8f52c221233c4e061": b"1798804800.0 1798804801.0",
     }
