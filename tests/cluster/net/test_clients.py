@@ -144,10 +144,16 @@ def test_refused_unresolvable_and_unresponsive_addresses() -> None:
 
 
 @pytest.mark.parametrize(
-    ("answer", "error"),
-    [(b"HTTP/1.1 400 Bad Request\r\n\r\n", ProtocolError), (b"\0\0\0\1\x05", ProtocolError), (b"", OSError)],
+    ("answer", "secrets", "error"),
+    [
+        (b"HTTP/1.1 400 Bad Request\r\n\r\n", [], ProtocolError),
+        (b"\0\0\0\1\x05", [], ProtocolError),
+        # An answer without TLS may also come from a node that has no secret.
+        (b"HTTP/1.1 400 Bad Request\r\n\r\n", [SECRET], AuthenticationError),
+        (b"", [SECRET], OSError),
+    ],
 )
-def test_non_tenure_server_is_detected(answer: bytes, error: type[Exception]) -> None:
+def test_non_tenure_server_is_detected(answer: bytes, secrets: list[bytes], error: type[Exception]) -> None:
     async def work(env: RealEnv) -> None:
         async def reply(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             await reader.read(10)
@@ -157,9 +163,9 @@ def test_non_tenure_server_is_detected(answer: bytes, error: type[Exception]) ->
 
         server = await asyncio.start_server(reply, "127.0.0.1", 0)
         port = server.sockets[0].getsockname()[1]
-        with pytest.raises(error):
-            await open_client(env, Address("127.0.0.1", port), client(), [SECRET], TIMEOUT_S)
-        server.close()
+        # uvloop cannot close while a server is open, so a failure would otherwise hang.
+        with contextlib.closing(server), pytest.raises(error):
+            await open_client(env, Address("127.0.0.1", port), client(), secrets, TIMEOUT_S)
 
     run(work)
 
