@@ -250,6 +250,7 @@ def test_sockets_enable_nodelay_and_keepalive(plain: bool) -> None:
         node = Node(env, name)
         await node.net.start()
         connection, _ = await open_client(env, Address.parse(name), client(), [SECRET], 30.0)
+        # The port's type hides the transport.
         theirs = node.clients[0].transport.socket_and_session()[0]  # type: ignore[attr-defined]
         # Only Linux has shared sockets.
         ours = connection._socket.fd if isinstance(connection, SharedConnection) else theirs.fileno()

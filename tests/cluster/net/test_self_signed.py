@@ -262,6 +262,7 @@ def test_unix_socket_needs_no_tls(tmp_path: Path) -> None:
         await node.net.start()
         assert await is_served(env, node)
         connection, _ = await open_client(env, path, client(), [SECRET], 30.0)
+        # The port's type hides the socket.
         assert node.clients[-1].plain_socket is not None  # type: ignore[attr-defined]
         connection.close()
         await node.stop()

@@ -150,6 +150,7 @@ def test_waiting_caller_leaves_its_reply_while_the_io_thread_uses_the_session(li
     with ThreadPoolExecutor(1) as pool:
         asking = pool.submit(link.ask)
         assert link.heard() == QUESTION
+        # The tuple only lets one lambda make two calls.
         link.during["encrypt"] = lambda: (link.answer(), asking.result())  # type: ignore[func-returns-value]
         link.shared.write(b"ping")
     assert asking.result() == b""
