@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tenure.jobs.attempt import invocation, supervisor
+from tenure.jobs.attempt import invocation, monitor
 
 TIMEOUT_S = 600
 """A timeout that only passes when a test calls ``Timeouts.skip``."""
@@ -17,7 +17,7 @@ class Timeouts:
         monkeypatch.setattr(
             invocation, "_stopwatch", lambda real, other: start(lambda: real() + self._skipped_s, other)
         )
-        monkeypatch.setattr(supervisor, "WAIT_MAX_S", 0.01)
+        monkeypatch.setattr(monitor, "WAIT_MAX_S", 0.01)
 
     def skip(self) -> None:
         """Make every call that is in progress older than ``TIMEOUT_S``."""

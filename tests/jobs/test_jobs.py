@@ -12,7 +12,7 @@ import pytest
 
 import tenure
 from tenure.jobs import AsyncRun, Run
-from tenure.jobs.attempt import supervisor
+from tenure.jobs.attempt import monitor
 from tenure.testing import FakeCoordinator
 from tests.jobs.support_jobs import (
     DAY,
@@ -212,7 +212,7 @@ def test_result_shares_the_last_write_only_if_its_key_lasts(
 ) -> None:
     job, written = stepping(tenure_fake, str, key_ttl=key_ttl), record_writes(monkeypatch)
     # Without this, a stalled machine would save the result early.
-    monkeypatch.setattr(supervisor, "WAIT_MAX_S", 60.0)
+    monkeypatch.setattr(monitor, "WAIT_MAX_S", 60.0)
     assert job.run("a").state == "done"
     assert written.count(stored(tenure_fake).key) == writes
 

@@ -15,7 +15,7 @@ import tenure
 from tenure.core.backend import Write
 from tenure.core.index import RESERVATION_S
 from tenure.jobs import Job, Run
-from tenure.jobs.attempt import supervisor
+from tenure.jobs.attempt import monitor
 from tenure.jobs.decorators import definition_of
 from tenure.jobs.model.records import StoredRun
 from tenure.jobs.storage.access import BackendAccess
@@ -439,7 +439,7 @@ FAULTS_AND_KINDS = [
 def test_fault_anywhere_around_a_timeout_charges_each_customer_once(
     faults: Faults, monkeypatch: pytest.MonkeyPatch, error: Any, kind: str, people: list[int]
 ) -> None:
-    monkeypatch.setattr(supervisor, "WAIT_MAX_S", 0.002)
+    monkeypatch.setattr(monitor, "WAIT_MAX_S", 0.002)
     faults.error = error
     options: dict[str, Any] = {"timeout": TIMEOUT_S, "lease_time": 3600}
     assert count_cases(FakeCoordinator, faults, by_calls_of_run_with_threads, kind, people, **options) > 20

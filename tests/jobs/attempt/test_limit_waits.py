@@ -292,7 +292,7 @@ def test_losing_a_slot_does_not_cancel_an_async_step(coordinator: tenure.Coordin
 def test_cleanup_can_use_a_limit_after_a_timeout(
     coordinator: tenure.Coordinator, timeouts: Timeouts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tenure.jobs.attempt.supervisor.UNWIND_S", 60)
+    monkeypatch.setattr("tenure.jobs.attempt.monitor.UNWIND_S", 60)
     cleaned = threading.Event()
 
     @tenure.aio.job(coordinator, "job", timeout=TIMEOUT_S)

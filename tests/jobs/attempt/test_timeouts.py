@@ -14,7 +14,7 @@ import pytest
 
 import tenure
 from tenure.jobs import AsyncRun, Run, definition
-from tenure.jobs.attempt import hanging, supervisor
+from tenure.jobs.attempt import hanging, monitor
 from tenure.jobs.attempt.invocation import Invocation
 from tenure.jobs.storage import JobStorage
 from tenure.jobs.worker.dispatcher import JobDispatcher
@@ -59,7 +59,7 @@ class Hang:
 
 @pytest.fixture
 def hang(monkeypatch: pytest.MonkeyPatch, timeouts: Timeouts) -> Iterator[Hang]:
-    monkeypatch.setattr(supervisor, "CANCEL_GRACE_S", 0.01)
+    monkeypatch.setattr(monitor, "CANCEL_GRACE_S", 0.01)
     yield (hanging := Hang(timeouts))
     hanging.over.set()
 
@@ -118,7 +118,7 @@ def test_abandoned_thread_begins_no_step_and_its_leases_fail(tenure_fake: FakeCo
 def test_abandoned_thread_keeps_its_resources_and_is_reported(
     tenure_local: tenure.Coordinator, hang: Hang, monkeypatch: pytest.MonkeyPatch, ending: str
 ) -> None:
-    monkeypatch.setattr(supervisor, "CANCEL_POLL_S", 0.05)
+    monkeypatch.setattr(monitor, "CANCEL_POLL_S", 0.05)
     users: list[str] = []
 
     def function(run: Run) -> None:
@@ -169,7 +169,7 @@ def test_hanging_run_leaves_two_threads_in_all_workers_and_does_not_stop_its_job
 def test_timeout_cancels_a_task_and_its_step_is_repeated_with_the_same_key(
     tenure_local: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(supervisor, "UNWIND_S", 60)
+    monkeypatch.setattr(monitor, "UNWIND_S", 60)
     keys, cancelled, began = list[str](), list[bool](), asyncio.Event()
 
     async def in_the_service(key: str) -> None:
@@ -201,7 +201,7 @@ def test_timeout_cancels_a_task_and_its_step_is_repeated_with_the_same_key(
 def test_timeout_while_the_intent_is_written_makes_no_call_and_leaves_no_doubt(
     tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(supervisor, "UNWIND_S", 60)
+    monkeypatch.setattr(monitor, "UNWIND_S", 60)
     before_write(monkeypatch, lambda key, value: b"intents" in value, lambda: tenure_fake.clock.advance(6))
     attempts: list[int] = []
 
@@ -221,7 +221,7 @@ def test_overruled_call_is_reported_as_duplicate_despite_timeout(
     tenure_fake: FakeCoordinator, hang: Hang, monkeypatch: pytest.MonkeyPatch, answers: bool
 ) -> None:
     """The timeout occurs either during the call or while the worker is reporting its result."""
-    monkeypatch.setattr(supervisor, "UNWIND_S", 60)
+    monkeypatch.setattr(monitor, "UNWIND_S", 60)
     resolve, timed_out = JobStorage.resolve, asyncio.Event()
 
     async def resolve_slowly(*args: Any) -> Any:
@@ -279,7 +279,7 @@ def test_cancel_unblocks_hung_job_and_keeps_showing_the_call(
             JobDispatcher, "_on_message", lambda self, text: text.startswith("cancel") or on_message(self, text)
         )
         monkeypatch.setattr("tenure.jobs.worker.dispatcher.POLL_S", 0.05)
-        monkeypatch.setattr(supervisor, "CANCEL_POLL_S", 0.05)
+        monkeypatch.setattr(monitor, "CANCEL_POLL_S", 0.05)
 
     @tenure.job(coordinator, "job", resources=["rows"])
     def job(run: Run) -> None:
@@ -372,7 +372,7 @@ def test_call_that_is_refused_after_its_timeout_still_uses_up_an_attempt(
 def test_worker_that_shuts_down_logs_the_run_that_it_waits_for(
     tenure_local: tenure.Coordinator, hang: Hang, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(supervisor, "STOPPING_LOG_S", (0.0, 0.0))
+    monkeypatch.setattr(monitor, "STOPPING_LOG_S", (0.0, 0.0))
     caplog.set_level("INFO", "tenure")
     with tenure.job(tenure_local, "job")(hang.in_the_service) as job:
         job.submit("a")

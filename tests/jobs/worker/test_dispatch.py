@@ -12,7 +12,7 @@ import pytest
 import tenure
 from tenure.core.backend import Write
 from tenure.jobs.attempt.claim import owner_of
-from tenure.jobs.execution import turns
+from tenure.jobs.execution import attempts
 from tenure.jobs.execution.executor import Disposition
 from tenure.jobs.model.records import WorkerRecord
 from tenure.jobs.storage import JobStorage, keys
@@ -169,7 +169,7 @@ def test_schedule_that_is_always_due_shares_its_time_with_queued_runs(tenure_fak
 def test_schedule_does_not_starve_queued_run_with_contended_resource(
     tenure_local: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    real, ticks, done = turns.take_turn, list[object](), threading.Event()
+    real, ticks, done = attempts.take_turn, list[object](), threading.Event()
     refused_after: set[int] = set()
 
     async def blocked_once_after_each_tick(*args: Any, **options: Any) -> Disposition:
@@ -201,7 +201,7 @@ def test_run_that_has_lost_its_worker_twice_waits_for_its_backoff(tenure_fake: F
 def test_job_acquires_two_busy_resources_and_can_close_while_waiting(
     tmp_path: Any, store: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(turns, "LEASE_WAIT_S", 0.01)
+    monkeypatch.setattr(attempts, "LEASE_WAIT_S", 0.01)
     done = threading.Event()
     with tenure.connect("local" if store == "local" else f"memory://{tmp_path.name}") as coordinator:
         busy = [tenure.job(coordinator, name, resources=[name])(lambda run: done.wait(0.1)) for name in "ab"]

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 
 import tenure
 from tenure.jobs.attempt import claim
+from tenure.jobs.attempt.monitor import wait_for
 from tenure.jobs.attempt.runners import Runner
-from tenure.jobs.attempt.supervisor import wait_for
 from tenure.jobs.decorators import definition_of
 from tenure.jobs.storage import queues
 from tenure.jobs.worker.inline import InlineWorker

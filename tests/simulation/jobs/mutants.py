@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from tenure.jobs.admin import health
-from tenure.jobs.attempt import rescue, supervisor
+from tenure.jobs.attempt import monitor, rescue
 from tenure.jobs.attempt.claim import Claim, Worker
 from tenure.jobs.attempt.invocation import Invocation
 from tenure.jobs.attempt.placeholder import MissingResult
@@ -193,7 +193,7 @@ MUTANTS = {
         seed=5,
     ),
     "cancel waits for a call that hangs": Mutant(
-        patched(supervisor, "CANCEL_GRACE_S", math.inf),
+        patched(monitor, "CANCEL_GRACE_S", math.inf),
         _serving("endless", "service errors", faults_s=8),
         LIVENESS + "is not finished",
         seed=31,

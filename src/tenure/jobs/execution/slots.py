@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from tenure.jobs.attempt.supervisor import wait_for
+from tenure.jobs.attempt.monitor import wait_for
 from tenure.runtime.call_loop import CallLoop
 
 # A run that was claimed ahead returns to the queue if it cannot start within this time.

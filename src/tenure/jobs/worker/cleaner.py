@@ -8,8 +8,8 @@ from typing import Final
 
 from tenure.jobs import sweep
 from tenure.jobs.definition import Definition
+from tenure.jobs.worker.chores import Services, log_retry
 from tenure.jobs.worker.served import ServedJob
-from tenure.jobs.worker.service import Services, log_retry
 
 HISTORY_S: Final = 2.0
 # How often the cleaner checks the backend's capacity and the clock.

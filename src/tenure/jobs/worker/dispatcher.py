@@ -16,12 +16,12 @@ from tenure.core.backend import Backend
 from tenure.jobs.attempt.claim import Claim, Worker
 from tenure.jobs.storage import NOTIFY, JobStorage, Message, capacity
 from tenure.jobs.transactions.outbox import OutboxMover
+from tenure.jobs.worker.chores import Services
 from tenure.jobs.worker.cleaner import Cleaner
 from tenure.jobs.worker.membership import WorkerMembership, fingerprint_of
 from tenure.jobs.worker.rescuer import Rescuer
 from tenure.jobs.worker.ring import Ring
 from tenure.jobs.worker.served import ServedJob
-from tenure.jobs.worker.service import Services
 from tenure.jobs.worker.taker import Feed, Taker
 from tenure.runtime.errors import CoordinationError
 

@@ -12,8 +12,8 @@ from tenure.jobs.attempt.rescue import rescue_all
 from tenure.jobs.attempt.runners import Runner
 from tenure.jobs.definition import Definition
 from tenure.jobs.execution import direct
+from tenure.jobs.execution.attempts import take_turn
 from tenure.jobs.execution.ticker import register, tick
-from tenure.jobs.execution.turns import take_turn
 from tenure.jobs.model.records import WorkerRecord
 from tenure.jobs.model.times import ms_of
 from tenure.jobs.storage import capacity, queues

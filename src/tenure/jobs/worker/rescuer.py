@@ -10,7 +10,7 @@ from typing import Final
 from tenure.jobs.attempt.claim import Claim, Worker
 from tenure.jobs.attempt.rescue import rescue_all
 from tenure.jobs.model import states
-from tenure.jobs.worker.service import Services
+from tenure.jobs.worker.chores import Services
 from tenure.runtime.errors import VersionConflictError
 
 # How soon to try again when a dead worker's transaction still holds the lease of a run.

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from tenure.jobs.storage import keys, queues
-from tenure.jobs.worker.service import Services
+from tenure.jobs.worker.chores import Services
 
 REFRESH_S: Final = 20.0
 WATCH_S: Final = 3600.0
