@@ -238,7 +238,7 @@ def _dead(group: PolicyInput) -> list[Voter]:
 # Letting closing voters stop.
 
 
-def taking_turns(voters: Sequence[Voter], leader: str) -> Sequence[Voter]:
+def with_one_staying(voters: Sequence[Voter], leader: str) -> Sequence[Voter]:
     """If no voter stays, treat one of those that restart as staying, so that it keeps the data for the others."""
     restarting = [voter for voter in voters if voter.restarts and voter.responds]
     if not restarting or any(voter.is_staying for voter in voters):

@@ -237,7 +237,7 @@ class Manager:
         available = self._available(status, current)
         staying = self._staying(now)
         group = PolicyInput(
-            voters=policy.taking_turns(self._voters(status, members, current, now), self._raft.node_id),
+            voters=policy.with_one_staying(self._voters(status, members, current, now), self._raft.node_id),
             spares=self._without_failed(self._spares(available), now),
             leader=self._raft.node_id,
             leading_s=now - self._began,

@@ -215,13 +215,13 @@ class Scout:
         self, me: str, addresses: Iterable[str], answers: NodeAnswers, enough: Callable[[NodeStatus], bool] = _never
     ) -> None:
         """Add the answers of those addresses that have not been asked yet."""
-        new = await self._ask_in_turns(me, [address for address in addresses if address not in answers], enough)
+        new = await self._ask_a_few_at_a_time(me, [address for address in addresses if address not in answers], enough)
         answers.update(new)
         # A founder restarts its node when it commits to an attempt, which must not make the others start over.
         failed = [address for address in self._answered if isinstance(new.get(address), OSError)]
         if failed and not self._survey_of(answers).led:
             await sleep(self._env, RESTART_S)
-            answers.update(await self._ask_in_turns(me, failed, enough))
+            answers.update(await self._ask_a_few_at_a_time(me, failed, enough))
 
     async def _wait_for_slow(self, me: str, answers: NodeAnswers) -> None:
         """Ask slow replicas again, because forming needs all answers in one search, and would otherwise start over.
@@ -239,7 +239,7 @@ class Scout:
                 return
             await sleep(self._env, RESTART_S)
             # The sample shows whether the others have formed the group in the meantime.
-            new = await self._ask_in_turns(me, [*slow, *self._sample(list(survey.reports))], _knows_leader)
+            new = await self._ask_a_few_at_a_time(me, [*slow, *self._sample(list(survey.reports))], _knows_leader)
             for address, answer in new.items():
                 if address in slow or isinstance(answer, NodeStatus):
                     answers[address] = answer
@@ -251,7 +251,9 @@ class Scout:
         await self._discovery.refresh(self._env)
         return set(self._discovery.addresses) != set(self.listed)
 
-    async def _ask_in_turns(self, me: str, addresses: list[str], enough: Callable[[NodeStatus], bool]) -> NodeAnswers:
+    async def _ask_a_few_at_a_time(
+        self, me: str, addresses: list[str], enough: Callable[[NodeStatus], bool]
+    ) -> NodeAnswers:
         return await self._ask_nodes(me, addresses, RESPONSE_TIMEOUT_S, enough, SEARCH_CONCURRENCY, self._links)
 
     def _without_strangers(self, answers: NodeAnswers, known: Collection[str]) -> Survey:

@@ -54,9 +54,9 @@ class FairQueue:
     def _start_slice(self) -> None:
         self._scheduled = True
         self._until = self._env.clock() + SLICE_S
-        self._env.call_soon(self._next_turn)
+        self._env.call_soon(self._next_slice)
 
-    def _next_turn(self) -> None:
+    def _next_slice(self) -> None:
         self._scheduled = False
         queue = self._queue
         if not queue:

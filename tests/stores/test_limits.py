@@ -256,21 +256,21 @@ def _blocked_swap(monkeypatch: pytest.MonkeyPatch, wanted: bytes) -> Iterator[tu
 def _forbid_overtaking(monkeypatch: pytest.MonkeyPatch) -> threading.Event:
     """Keep queued calls behind a blocked one, however long that takes, until the returned event is set."""
     allowed = threading.Event()
-    check_turn = Task._check_turn
+    check_lock = Task._check_lock
 
     def check_if_allowed(task: Task[Any]) -> None:
         if allowed.is_set():
-            check_turn(task)
+            check_lock(task)
         else:
-            task._timer = task._loop.call_later(0.05, task._check_turn)
+            task._timer = task._loop.call_later(0.05, task._check_lock)
 
-    monkeypatch.setattr(Task, "_check_turn", check_if_allowed)
+    monkeypatch.setattr(Task, "_check_lock", check_if_allowed)
     return allowed
 
 
 def _waiting(coordinator: tenure.Coordinator, tasks: int) -> None:
     loop = cast(StoreLoop, coordinator._backend.loop)
-    eventually(lambda: len(loop.wait_queues["n/job"].tasks) == tasks, 10.0, "the call waits for its turn")
+    eventually(lambda: len(loop.wait_queues["n/job"].tasks) == tasks, 10.0, "the call waits for the key")
 
 
 @pytest.mark.parametrize("retried", [False, True])

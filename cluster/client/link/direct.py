@@ -181,12 +181,12 @@ async def ask_nodes(
     if concurrency is not None and concurrency < len(wanted):
         # Otherwise, all who ask at the same time would begin with the same nodes.
         env.random.shuffle(order)
-    turns = asyncio.Semaphore(concurrency or len(wanted))
+    permits = asyncio.Semaphore(concurrency or len(wanted))
     finished = asyncio.Event()
 
     async def ask(address: str) -> None:
         try:
-            async with turns:
+            async with permits:
                 status = replica_status(await call(env, connector, role, name, address, timeout_s, Op.STATUS))
             answers[address] = status._replace(clock_ahead_s=status.wall_ms / 1000 - env.wall())
             if enough(status):

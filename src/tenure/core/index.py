@@ -59,7 +59,7 @@ class Want(NamedTuple):
         queues: the name of each queue, and the latest time that counts as due in it.
         limit: the most records to reserve. With 0, the result only says when the next one is due.
         wait: whether to be on the waiting list afterwards, unless a ``limit`` above 0 was reached. A client that is not
-            on the list afterwards passes its turn on: if another record is due within ``WAKE_AHEAD_S``, the backend
+            on the list afterwards hands the work on: if another record is due within ``WAKE_AHEAD_S``, the backend
             wakes one other client.
     """
 

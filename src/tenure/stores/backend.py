@@ -231,7 +231,7 @@ class StoreBackend(Backend):
         def rule(task: Task[None]) -> Rule[None]:
             if name not in self._waiting:
                 yield from self._views.take((Want(name, ((queue, time),), level, 0, wait=False),))
-            # Passing the turn on would remove this client from the list, so it looks for itself.
+            # Waking another client would remove this client from the list, so it looks for itself.
             if name in self._waiting and self._waiting[name].level >= level:
                 self.loop.announce("", name)
 

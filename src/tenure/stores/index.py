@@ -129,7 +129,7 @@ class MemoryWaitingLists:
         self._lists: dict[str, dict[object, _Waiter]] = {}
 
     def after_take(self, client: object, want: Want, taken: int, next_in_s: float, now: float) -> object | None:
-        """Add the client to the list of ``want`` or remove it. Return the client that gets its turn, if any."""
+        """Add the client to the list of ``want`` or remove it. Return the client to wake, if any."""
         if not want.name:
             return None
         waiters = self._lists.setdefault(want.name, {})

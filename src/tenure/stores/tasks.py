@@ -15,13 +15,13 @@ from tenure.stores.rules.contention import PRIORITY
 from tenure.stores.rules.requests import (
     Admit,
     DescribeEpoch,
+    LockKey,
     QueuedEdit,
     Request,
     Rule,
     Sleep,
     StoreRequest,
     Together,
-    Turn,
 )
 from tenure.stores.runner import RETRY_MAX_S, TIMED_OUT, StoreLoop
 from tenure.stores.sender import PendingRequest
@@ -58,12 +58,12 @@ class WaitQueue:
         return self.tasks[0] is task or task in itertools.islice(self.tasks, self.width)
 
 
-def _keeps_turn(request: Request, key: str) -> bool:
+def _keeps_lock(request: Request, key: str) -> bool:
     if isinstance(request, Together):
         return request.requests[0].key == key
-    if isinstance(request, (Swap, Read, Turn)):
+    if isinstance(request, (Swap, Read, LockKey)):
         return request.key in (key, PRIORITY + key)
-    return request.keeps_turn if isinstance(request, Sleep) else isinstance(request, DescribeEpoch)
+    return request.keeps_lock if isinstance(request, Sleep) else isinstance(request, DescribeEpoch)
 
 
 class Task(Awaited, Generic[T]):
@@ -104,7 +104,7 @@ class Task(Awaited, Generic[T]):
     _pending: Sequence[PendingRequest] = ()
     _timer: Timer | None = None
     _retry_s = RETRY_MIN_S
-    _turn: WaitQueue | None = None
+    _key_lock: WaitQueue | None = None
     _admissions: tuple[WaitQueue, ...] = ()
     _listens: tuple[str, str] | None = None
     _woken = _over = _given_up = False
@@ -174,8 +174,8 @@ class Task(Awaited, Generic[T]):
         self._retry_s = RETRY_MIN_S
         if isinstance(pending.request, Swap) and pending is self._pending[0]:
             self.retrying = not answer[0]
-        if self._turn is not None:
-            self._turn.moved_at = self._loop.clock()
+        if self._key_lock is not None:
+            self._key_lock.moved_at = self._loop.clock()
         if isinstance(self._request, Together):
             self._answers[pending] = answer
             if len(self._answers) < len(self._pending):
@@ -218,8 +218,8 @@ class Task(Awaited, Generic[T]):
     def _submit(self, request: Request) -> bool:
         """Start a request, and return whether the generator has to wait for it."""
         loop = self._loop
-        if self._turn is not None and not _keeps_turn(request, self._turn.key):
-            self._leave_turn()
+        if self._key_lock is not None and not _keeps_lock(request, self._key_lock.key):
+            self._unlock_key()
         if isinstance(request, Sleep):
             if self._woken:
                 self._woken = False
@@ -232,14 +232,14 @@ class Task(Awaited, Generic[T]):
         if left_s <= 0:
             self._time_out(None)
             return True
-        if isinstance(request, Turn):
-            self._turn = self._turn or self._enter(request.key, 1, now)
-            if self._turn.admits(self):
+        if isinstance(request, LockKey):
+            self._key_lock = self._key_lock or self._enter(request.key, 1, now)
+            if self._key_lock.admits(self):
                 return False
             if request.queued_edit is not None:
                 request.queued_edit.on_done = lambda: loop.post(self._check_queued_edit, request.queued_edit)
             self._request = request
-            self._timer = loop.call_later(min(left_s, self.stuck_after_s), self._check_turn)
+            self._timer = loop.call_later(min(left_s, self.stuck_after_s), self._check_lock)
             return True
         if isinstance(request, Admit):
             if all(queue.key != request.key for queue in self._admissions):
@@ -343,7 +343,7 @@ class Task(Awaited, Generic[T]):
     def _check_queue(self, queue: WaitQueue) -> None:
         request = self._request
         if (
-            not isinstance(request, (Turn, Admit))
+            not isinstance(request, (LockKey, Admit))
             or self._loop.wait_queues[request.key] is not queue
             or not queue.admits(self)
         ):
@@ -356,18 +356,18 @@ class Task(Awaited, Generic[T]):
             self._resume(None)
 
     def _queued_edit(self) -> QueuedEdit | None:
-        return self._request.queued_edit if isinstance(self._request, Turn) else None
+        return self._request.queued_edit if isinstance(self._request, LockKey) else None
 
     def _check_queued_edit(self, queued_edit: QueuedEdit | None) -> bool:
         if queued_edit is None or not queued_edit.done or queued_edit is not self._queued_edit():
             return False
-        self._leave_turn()
+        self._unlock_key()
         self._resume(None)
         return True
 
-    def _check_turn(self) -> None:
+    def _check_lock(self) -> None:
         """Overtake the task ahead if it is stuck, so that one hanging request does not block the key."""
-        queue = self._turn
+        queue = self._key_lock
         now = self._loop.clock()
         assert queue is not None
         if self._check_queued_edit(self._queued_edit()):
@@ -378,20 +378,20 @@ class Task(Awaited, Generic[T]):
             # connection that is reserved for renewals.
             wait_s = min(self.stuck_after_s, self.until - now)
         if wait_s > 0 and not queue.admits(self):
-            self._timer = self._loop.call_later(wait_s + 0.001, self._check_turn)
+            self._timer = self._loop.call_later(wait_s + 0.001, self._check_lock)
         elif now >= self.until:
             self._time_out(None)
         else:
             queue.tasks.remove(self)
-            if queue.tasks and not isinstance(queue.tasks[0]._request, Turn):
+            if queue.tasks and not isinstance(queue.tasks[0]._request, LockKey):
                 # The overtaken task keeps running, but loses its place in the queue.
-                queue.tasks.popleft()._turn = None
+                queue.tasks.popleft()._key_lock = None
             queue.tasks.appendleft(self)
             queue.moved_at = now
             self._resume(None)
 
-    def _leave_turn(self) -> None:
-        queue, self._turn = self._turn, None
+    def _unlock_key(self) -> None:
+        queue, self._key_lock = self._key_lock, None
         if queue is not None:
             self._leave(queue)
 
@@ -408,7 +408,7 @@ class Task(Awaited, Generic[T]):
         rule, self._rule = self._rule, None
         if rule is not None:
             rule.close()
-        self._leave_turn()
+        self._unlock_key()
 
     def _gone(self) -> None:
         self._loop.post(self.give_up)

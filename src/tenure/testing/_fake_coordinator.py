@@ -23,7 +23,7 @@ from tenure.runtime.io_thread import IoThread
 from tenure.testing._manual_clock import ManualClock, ManualEnv
 
 # The number of event loop iterations that is enough for a request to reach the in-memory node and be answered.
-TURNS: Final = 50
+ITERATIONS: Final = 50
 
 
 class _Shutdown(Shutdown):
@@ -217,11 +217,11 @@ class FakeCoordinator(Coordinator):
         if isinstance(env, ManualEnv):
             env.settle()
         else:
-            self._io.run(_turns())
+            self._io.run(_let_loop_run())
 
 
-async def _turns() -> None:
-    for _ in range(TURNS):
+async def _let_loop_run() -> None:
+    for _ in range(ITERATIONS):
         await asyncio.sleep(0)
 
 

@@ -21,8 +21,8 @@ from tenure.runtime.io_thread import IoThread
 
 START_S: Final = 1000.0
 # If the loop is still busy after this many iterations without time passing, stop waiting for it to become idle.
-TURNS_MAX: Final = 100_000
-QUIET_TURNS: Final = 4
+ITERATIONS_MAX: Final = 100_000
+QUIET_ITERATIONS: Final = 4
 # Cancelled timers are only purged when the total number of timers exceeds this.
 PURGE_MIN_TIMERS: Final = 100
 
@@ -180,7 +180,7 @@ class ManualEnv(RealEnv):
 
     async def _settled(self) -> float:
         quiet = 0
-        for _ in range(TURNS_MAX):
+        for _ in range(ITERATIONS_MAX):
             now = self.clock()
             while self._timers and self._timers[0][0] <= now:
                 heapq.heappop(self._timers)[2].fire()
@@ -189,7 +189,7 @@ class ManualEnv(RealEnv):
             # Pending asyncio tasks cannot be counted like callbacks, because they may be waiting for anything. Instead,
             # require a few idle iterations, which gives a runnable task time to schedule a callback.
             quiet = 0 if self._pending else quiet + 1
-            if quiet >= QUIET_TURNS:
+            if quiet >= QUIET_ITERATIONS:
                 break
         while self._timers and self._timers[0][2].cancelled:
             heapq.heappop(self._timers)

@@ -144,7 +144,7 @@ def test_run_held_back_by_a_pause_goes_before_later_times(
             driver.advance(1)
         assert len(times.ran) == extra_runs
         # The worker checks the schedule before it looks at its queue again.
-        monkeypatch.setattr(inline, "take_turn", mock.AsyncMock(return_value=Disposition("idle")))
+        monkeypatch.setattr(inline, "attempt_with_resources", mock.AsyncMock(return_value=Disposition("idle")))
         tenure_fake.jobs.resume("job")
         driver.advance(1)
     assert times.ran[extra_runs:] == [1, 2, 3]

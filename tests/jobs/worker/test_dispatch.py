@@ -169,7 +169,7 @@ def test_schedule_that_is_always_due_shares_its_time_with_queued_runs(tenure_fak
 def test_schedule_does_not_starve_queued_run_with_contended_resource(
     tenure_local: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    real, ticks, done = attempts.take_turn, list[object](), threading.Event()
+    real, ticks, done = attempts.attempt_with_resources, list[object](), threading.Event()
     refused_after: set[int] = set()
 
     async def blocked_once_after_each_tick(*args: Any, **options: Any) -> Disposition:
@@ -179,7 +179,7 @@ def test_schedule_does_not_starve_queued_run_with_contended_resource(
         await asyncio.sleep(0.1)
         return Disposition("blocked")
 
-    monkeypatch.setattr(served, "take_turn", blocked_once_after_each_tick)
+    monkeypatch.setattr(served, "attempt_with_resources", blocked_once_after_each_tick)
     job = tenure.job(tenure_local, "job", every=0.1, resources=["invoices"])(
         lambda run: ticks.append(run.due) if run.due else done.set()
     )

@@ -37,7 +37,7 @@ _OTHER_PROFILES: tuple[Callable[[int], Script], ...] = (
 def in_form(script: Script, *, is_endless: bool, is_blocking: bool) -> Script:
     script = replace(script, is_endless=is_endless, is_blocking=is_blocking)
     if is_endless:
-        # An endless call never passes its turn on, and its own sleep counts toward its limits.
+        # An endless call never gives its permit back, and its own sleep counts toward its limits.
         script = replace(script, concurrency=None, pause_s=PAUSE_S)
     if is_blocking:
         # A thread cannot be cancelled, and has no event loop to block.

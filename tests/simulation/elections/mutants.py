@@ -95,8 +95,8 @@ MUTANTS = {
     "hung work is not reported": _mutant(
         patched(ElectionReporter, "hangs", lambda *args: None), "ranked", GREEN, seed=4
     ),
-    "hung calls keep their turns": _mutant(
-        patched(service.Supervision, "_free_turns_of", lambda *args: None), "tenants", LIVENESS + "hung keys"
+    "hung calls keep their permits": _mutant(
+        patched(service.Supervision, "_free_permits_of", lambda *args: None), "tenants", LIVENESS + "hung keys"
     ),
     "the next holder of a hung key does not report it": _mutant(
         patched(service.Supervision, "_note_failing_keys", lambda *args: None),

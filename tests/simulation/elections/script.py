@@ -226,7 +226,7 @@ def draw_slow_script(seed: int) -> Script:
 
 
 def draw_tenants_script(seed: int) -> Script:
-    """Draw a supervisor that hangs for the same keys on every replica. They could take all the turns of a process."""
+    """Draw a supervisor that hangs for the same keys on every replica. They could take all the permits of a process."""
     draw = random.Random(f"tenants {seed}")
     workers = draw.choice(((1,), (1, 1), (2, 1), (1, 1, 1)))
     concurrency = draw.choice((2, 4))

@@ -18,7 +18,7 @@ class LimitWaits:
     """The waits of one invocation. It implements ``context.LockObserver``, and is thread-safe.
 
     Between two steps, the first wait for each limit suspends the timeout. Otherwise, every call in a long enough wait
-    queue would time out before its turn. Further waits do count, so that an endless polling loop still times out.
+    queue would time out before it got a slot. Further waits do count, so that an endless polling loop still times out.
 
     Args:
         age: returns the seconds since the call started.

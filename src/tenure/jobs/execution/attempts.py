@@ -15,7 +15,7 @@ from tenure.jobs.execution.slots import Slot
 from tenure.jobs.model.records import StoredRun
 from tenure.jobs.storage import readable_runs
 
-# How often a turn that waits for its leases checks whether it still has a run to execute.
+# How often a worker that waits for a job's leases checks whether it still has a run to execute.
 WAITING_POLL_S: Final = 2.0
 
 
@@ -46,10 +46,10 @@ async def attempt(
     return Disposition("attempted")
 
 
-async def take_turn(job: Definition, worker: Worker, runner: Runner) -> Disposition:
+async def attempt_with_resources(job: Definition, worker: Worker, runner: Runner) -> Disposition:
     """Acquire the job's leases, and then execute its next run.
 
-    Only the holder of the leases takes runs from the queue, so they start in order, whichever worker gets each turn.
+    Only the holder of the leases takes runs from the queue, so they start in order, whichever worker that is.
     """
     await job.io.refresh_controls(worker.controls_age_s)
     wait_s = worker.resource_wait_s if job.options.shares_resources else LEASE_WAIT_S
@@ -61,12 +61,12 @@ async def take_turn(job: Definition, worker: Worker, runner: Runner) -> Disposit
         (taken,) = await job.io.take([Want("", due, job.options.version, 1)])
         for run in readable_runs(taken.records):
             return (await attempt(job, worker, runner, run, held))._replace(again_in_s=taken.next_in_s)
-    # An unreadable run stays reserved for a moment, so the next turn gets the run behind it.
+    # An unreadable run stays reserved for a moment, so the next holder gets the run behind it.
     return Disposition("taken") if taken.records else Disposition("idle", again_in_s=taken.next_in_s)
 
 
 def _is_still_due(job: Definition) -> Callable[[], Awaitable[bool]]:
-    """Return a check for a waiting turn, whose runs may be paused, cancelled or executed elsewhere in the meantime."""
+    """Return a check for a waiting worker, because the runs may be paused, cancelled or executed elsewhere."""
     storage = job.io
     control = storage.control(job.name)
     asked_at = storage.monotonic()

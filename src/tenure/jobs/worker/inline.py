@@ -12,7 +12,7 @@ from tenure.jobs.attempt.rescue import rescue_all
 from tenure.jobs.attempt.runners import Runner
 from tenure.jobs.definition import Definition
 from tenure.jobs.execution import direct
-from tenure.jobs.execution.attempts import take_turn
+from tenure.jobs.execution.attempts import attempt_with_resources
 from tenure.jobs.execution.ticker import register, tick
 from tenure.jobs.model.records import WorkerRecord
 from tenure.jobs.model.times import ms_of
@@ -104,7 +104,7 @@ class InlineWorker:
         await capacity.recheck(storage)
         (taken,) = await storage.take([Want("", job.due_queues(), job.options.version, 0)])
         if (wait_s := taken.next_in_s) <= 0:
-            outcome = await take_turn(job, worker, runner)
+            outcome = await attempt_with_resources(job, worker, runner)
             if outcome.kind in ("attempted", "taken"):
                 return None
             wait_s = outcome.again_in_s

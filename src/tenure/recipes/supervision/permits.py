@@ -7,7 +7,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 
 
-class Turns:
+class Permits:
     """A semaphore that lets new keys go first, and from which thousands can withdraw at once."""
 
     def __init__(self, free: float, clock: Callable[[], float]) -> None:
@@ -16,15 +16,15 @@ class Turns:
         self._waiting_since: OrderedDict[asyncio.Future[None], float] = OrderedDict()
 
     async def take(self, *, first: bool) -> None:
-        turn = asyncio.get_running_loop().create_future()
-        self._waiting_since[turn] = self._clock()
-        self._waiting_since.move_to_end(turn, last=not first)
+        permit = asyncio.get_running_loop().create_future()
+        self._waiting_since[permit] = self._clock()
+        self._waiting_since.move_to_end(permit, last=not first)
         self._admit()
         try:
-            await turn
+            await permit
         except asyncio.CancelledError:
-            self._waiting_since.pop(turn, None)
-            if not turn.cancelled():
+            self._waiting_since.pop(permit, None)
+            if not permit.cancelled():
                 self.give_back()
             raise
 
@@ -38,7 +38,7 @@ class Turns:
 
     def _admit(self) -> None:
         while self._free >= 1 and self._waiting_since:
-            turn, _ = self._waiting_since.popitem(last=False)
-            if not turn.cancelled():
+            permit, _ = self._waiting_since.popitem(last=False)
+            if not permit.cancelled():
                 self._free -= 1
-                turn.set_result(None)
+                permit.set_result(None)

@@ -16,7 +16,7 @@ from tenure.stores.rules.bodies import B, Body, NameBody, PriorityBody, RecordBo
 from tenure.stores.rules.contention import BUSY_STREAK, GAP_S, PAUSE_MAX_S, PRIORITY, TICK_S, Race
 from tenure.stores.rules.evidence import WriteLog
 from tenure.stores.rules.record_cache import RecordCache
-from tenure.stores.rules.requests import ListIndex, QueuedEdit, Rule, Scan, Sleep, Take, Together, Turn
+from tenure.stores.rules.requests import ListIndex, LockKey, QueuedEdit, Rule, Scan, Sleep, Take, Together
 from tenure.stores.store import DOCUMENT_MAX_BYTES, Document, Listed, Read, Reserved, Seen, Swap
 
 ROOT: Final = "root"
@@ -416,7 +416,7 @@ class Documents:
         waiting = self._waiting.setdefault(key, {})
         waiting[own_edit] = None
         try:
-            yield Turn(key, own_edit)
+            yield LockKey(key, own_edit)
         finally:
             own_edit.combiner = None
             del waiting[own_edit]
@@ -495,7 +495,7 @@ class Documents:
 
     def _queue_again(self, combined: _Combined) -> Rule[None]:
         # If another task in this process has taken over the key, wait for it instead of competing with it.
-        yield Turn(combined.key)
+        yield LockKey(combined.key)
         # Include the edits that have arrived since, so that a renewal does not have to wait for these retries. The last
         # response predates those edits, so it cannot confirm their results.
         for late in self._claim_edits(combined.key, combined.own, COMBINED_MAX - len(combined.edits)):
@@ -539,7 +539,7 @@ class Documents:
         if now < pause_until:
             pause_s = min(pause_until - now, race.pause_max_s)
             race.pause_max_s = 0.0
-            yield Sleep(pause_s, keeps_turn=True)
+            yield Sleep(pause_s, keeps_lock=True)
             race.losses = 0
         elif checked != tick and not race.checked:
             race.checked = True

@@ -19,7 +19,7 @@ from tenure.stores.rules import losses
 from tenure.stores.rules.bodies import Cause, RecordBody, RootBody, decode
 from tenure.stores.rules.documents import ROOT, Changed, Documents, Draft, refused
 from tenure.stores.rules.evidence import Evidence
-from tenure.stores.rules.requests import DescribeEpoch, Rule, Turn
+from tenure.stores.rules.requests import DescribeEpoch, LockKey, Rule
 from tenure.stores.store import FIRST_EPOCH, RECORDS, Durability, EpochInfo
 
 _Needs = Literal["description"] | Evidence | None
@@ -89,7 +89,7 @@ class Grace:
             self.cleared = ""
         if documents.epoch != self.cleared:
             # Serialize concurrent tasks, so that only the first one has to read the root document.
-            yield Turn(ROOT)
+            yield LockKey(ROOT)
         while documents.epoch != self.cleared:
             done = yield from self._record_epoch(skip=False)
             if done.body.epoch == done.epoch and done.body.period is not None:

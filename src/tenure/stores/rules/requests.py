@@ -71,10 +71,10 @@ class QueuedEdit:
     on_done: Callable[[], object] | None = None
 
 
-class Turn(NamedTuple):
+class LockKey(NamedTuple):
     """Wait until no other task in this process is updating the key, or until ``queued_edit`` is done.
 
-    This is only an optimization that avoids conflicting swaps. The task keeps its turn until it yields an unrelated
+    This is only an optimization that avoids conflicting swaps. The task keeps the lock until it yields an unrelated
     request.
     """
 
@@ -93,11 +93,11 @@ class Sleep(NamedTuple):
     """Sleep for ``seconds``, or until a notification wakes the task."""
 
     seconds: float
-    keeps_turn: bool = False
+    keeps_lock: bool = False
 
 
 StoreRequest = (
     Read | Swap | Scan | Take | ListIndex | CountQueues | EndTransactions | DescribeEpoch | Refresh | OutboxCall
 )
-Request = StoreRequest | Together | Turn | Admit | Sleep
+Request = StoreRequest | Together | LockKey | Admit | Sleep
 Rule = Generator[Request, Any, T]
