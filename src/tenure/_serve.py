@@ -25,14 +25,14 @@ from tenure.runtime.forks import this_process
 _POLL_S: Final = 0.5
 
 
-class Service(Protocol):
+class Closeable(Protocol):
     """What ``serve`` accepts. If it also has a ``start`` method, ``serve`` calls that first."""
 
     # A thread elector returns whether its runs have finished.
     def close(self) -> bool | None: ...
 
 
-class AsyncService(Protocol):
+class AsyncCloseable(Protocol):
     """What only ``tenure.aio.serve`` accepts."""
 
     def close(self) -> Awaitable[object]: ...
@@ -63,7 +63,7 @@ class ServiceGroup:
         await asyncio.gather(*(wait() for wait in self._waits))
 
 
-def serve(*services: Service) -> None:
+def serve(*services: Closeable) -> None:
     """Start ``services``, block until SIGTERM or Ctrl-C, and then stop them all at once.
 
     Shutdown is graceful: jobs and schedules stop starting new runs, work in progress finishes, and its leases
@@ -103,7 +103,7 @@ def serve(*services: Service) -> None:
             background().wait(group.close())
 
 
-async def serve_async(*services: Service | AsyncService) -> None:
+async def serve_async(*services: Closeable | AsyncCloseable) -> None:
     """The asyncio version of ``tenure.serve``. It accepts blocking objects too, and closes them all if cancelled."""
     managed = [_Managed(each) for each in services]
     loop = asyncio.get_running_loop()

@@ -14,7 +14,7 @@ import pytest
 import tenure
 from tenure.health.elections import check_elections
 from tenure.recipes.supervision import service
-from tenure.recipes.supervision.placement import LISTED_AT_REST, Survey
+from tenure.recipes.supervision.placement import LISTED_AT_REST, KeySurvey
 from tenure.recipes.supervision.process_list import FAILING_KEYS_MAX
 from tests.simulation.elections.worker import hang_for
 from tests.simulation.elections.world import Machines
@@ -518,4 +518,4 @@ def test_a_process_at_rest_rarely_lists_the_leases(fleet: Service) -> None:
 
 def test_the_load_of_surveys_does_not_grow_with_keys_or_processes() -> None:
     for keys, processes in [(10_000, 3), (10_000, 40), (100_000, 1000)]:
-        assert keys * processes / Survey(size=keys).interval_s(processes, is_moving=False) <= LISTED_AT_REST
+        assert keys * processes / KeySurvey(size=keys).interval_s(processes, is_moving=False) <= LISTED_AT_REST

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tenure.recipes.supervision.placement import Member, checksum, share_of, spread
+from tenure.recipes.supervision.placement import Participant, checksum, share_of, spread
 
 OWNED = {"a:1": {"0", "1"}, "a:2": {"2", "3"}, "b:1": {"4", "5"}}
 
@@ -43,7 +43,9 @@ def test_key_leaves_its_owner_only_for_a_process_in_which_it_does_not_fail(
     waits_for: dict[str, str], shares: list[str]
 ) -> None:
     members = {
-        name: Member(name, name[0], waits_for.get(name) == "all", frozenset({checksum(waits_for.get(name, "none"))}))
+        name: Participant(
+            name, name[0], waits_for.get(name) == "all", frozenset({checksum(waits_for.get(name, "none"))})
+        )
         for name in OWNED
     }
     assert ["".join(sorted(share_of(name, members, OWNED))) for name in members] == shares

@@ -87,7 +87,7 @@ def test_lease_is_released_if_work_thread_cannot_start(
     def refuse(job: object) -> None:
         raise RuntimeError("can't start new thread")
 
-    monkeypatch.setattr(background().latches, "submit", refuse)
+    monkeypatch.setattr(background().service_threads, "submit", refuse)
     monkeypatch.setattr("tenure.electors.leadership.loop.PAUSE_S", 600.0)
     leader = tenure.leader(tenure_local, "poller")(lambda stop: None)
     leader.start()

@@ -118,7 +118,7 @@ def test_open_runs_are_found_among_too_many_with_the_prefix(
     assert ids(fake, prefix="tue", state="failed") == ["tue:2", "tue:3", "tue:4"]
 
 
-def survey(coordinator: tenure.Coordinator, prefix: str, after: str | None = None) -> search.Survey:
+def survey(coordinator: tenure.Coordinator, prefix: str, after: str | None = None) -> search.CountedRuns:
     return without_loop(search.survey(JobStorage(coordinator), "job", search.RunQuery(prefix), 1000, after, str))
 
 

@@ -44,7 +44,7 @@ def long_wait(coordinator: tenure.Coordinator, timeouts: Timeouts) -> Iterator[N
         with blocker:
             eventually(lambda: coordinator.state("api").waiters, 20)
             timeouts.skip()
-            # Give the supervisor a chance to abandon the call.
+            # Give the monitor a chance to abandon the call.
             time.sleep(0.05)
 
     with ThreadPoolExecutor() as pool:

@@ -32,7 +32,7 @@ class Threads(Process):
         self.loop = loop
         self.call = loop.call_soon
         self.closers: dict[object, object] = {}
-        self.latches = _Pool(self, sys.maxsize)
+        self.service_threads = _Pool(self, sys.maxsize)
         self._running: list[Any] = []
 
     def start(self, function: Job) -> None:

@@ -123,7 +123,7 @@ class BlockingWorker(SimulatedWorker):
         self._threads.sleep(seconds)
 
     async def _invoke(self, method: Any) -> None:
-        await run_in_pool(self._threads.latches, method)
+        await run_in_pool(self._threads.service_threads, method)
 
 
 class Machines:

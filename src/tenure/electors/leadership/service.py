@@ -270,7 +270,7 @@ async def on_thread(
     inner = contextvars.copy_context()
     if lease is not None:
         inner = inner.run(context.under_blocking_lease, lease)
-    threads = pool or background().latches
+    threads = pool or background().service_threads
     value: T | None = None
     error: BaseException | None = None
     is_cancelled = False

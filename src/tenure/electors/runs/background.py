@@ -1,4 +1,4 @@
-"""The process-wide event loop and thread pools, used by ``LeaderLatch`` and by the electors that return futures.
+"""The process-wide event loop and thread pools, for the blocking services and the electors that return futures.
 
 User code always runs on a pool thread, because a callback that blocked the loop would delay every other run.
 """
@@ -36,8 +36,8 @@ class Background:
         self._tasks: dict[ThreadFuture[Any], asyncio.Task[None]] = {}
         self.workers = ThreadPool("tenure-worker")
         # This pool is unbounded, because an endless function occupies its thread for its whole term.
-        self.latches = ThreadPool("tenure-worker", sys.maxsize)
-        # Functions that close the running latches at interpreter exit, keyed by latch.
+        self.service_threads = ThreadPool("tenure-worker", sys.maxsize)
+        # Functions that close the running leaders, latches and supervisors at interpreter exit, keyed by service.
         self.closers: dict[object, Callable[[], Coroutine[Any, Any, None]]] = {}
 
     def begin(

@@ -76,7 +76,7 @@ class _Started:
         del self.call
 
 
-class CallSupervisor:
+class CallMonitor:
     """Starts and monitors the calls of user code in one attempt, one at a time. Runs on the I/O thread."""
 
     def __init__(self, claim: Claim, runner: Runner) -> None:
@@ -144,7 +144,7 @@ class CallSupervisor:
         if call is None:
             await self._on_runner(invocation.tell_observers, UNWIND_S)
         else:
-            await self._supervise(invocation, started, call)
+            await self._watch(invocation, started, call)
         if isinstance(outcome := invocation.outcome, EndAttempt):
             outcome.call = invocation.observation.call
             outcome.step = invocation.observation.step
@@ -154,7 +154,7 @@ class CallSupervisor:
             self._unsuccessful.remove(invocation)
         return outcome
 
-    async def _supervise(self, invocation: Invocation, started: _Started, call: UserCall) -> None:
+    async def _watch(self, invocation: Invocation, started: _Started, call: UserCall) -> None:
         try:
             while not started.returned and self.runner.alive and (left_s := self._time_left(invocation)) > 0:
                 if self.claim.unsaved:
@@ -194,7 +194,7 @@ class CallSupervisor:
         invocation.expire_if_overdue()
         if not invocation.withdrawn:
             # The call has just returned, or has begun to wait for a ``Limit``, which suspends its timeout.
-            await self._supervise(invocation, started, call)
+            await self._watch(invocation, started, call)
             return
         await self._on_runner(invocation.tell_observers, UNWIND_S)
         if self.runner.cancel(call, lambda: invocation.shielded):

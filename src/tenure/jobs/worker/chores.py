@@ -36,40 +36,40 @@ def log_retry(storage: JobStorage, name: str, error: BaseException) -> None:
         log.log(logs.retry_level(error), "job.retry name=%s error=%s", name, error, exc_info=unexpected)
 
 
-class Services:
-    """Creates the services of one worker, and stops them together. ``name`` describes the worker in the log."""
+class Chores:
+    """Creates the chores of one worker, and stops them together. ``name`` describes the worker in the log."""
 
     def __init__(self, storage: JobStorage, lease_time: float, name: Callable[[], str]) -> None:
         self.storage = storage
         self.name = name
         self.retry_s = min(RETRY_S, lease_time / 10)
         self.stopped = False
-        self._all: list[Service] = []
+        self._all: list[Chore] = []
 
-    def add(self, work: Callable[[], Awaitable[float]]) -> Service:
-        self._all.append(service := Service(self, work))
-        return service
+    def add(self, work: Callable[[], Awaitable[float]]) -> Chore:
+        self._all.append(chore := Chore(self, work))
+        return chore
 
     def stop(self) -> None:
         self.stopped = True
-        for service in self._all:
-            service.cancel()
+        for chore in self._all:
+            chore.cancel()
 
 
-class Service:
+class Chore:
     """Calls ``work``, never concurrently, and again after the seconds that it returns or soon after an error."""
 
-    def __init__(self, services: Services, work: Callable[[], Awaitable[float]]) -> None:
-        self._services = services
+    def __init__(self, chores: Chores, work: Callable[[], Awaitable[float]]) -> None:
+        self._chores = chores
         self._work = work
-        self._loop = services.storage.backend.loop
+        self._loop = chores.storage.backend.loop
         self._due = math.inf
         self._timer: Timer | None = None
         self._task: asyncio.Task[None] | None = None
 
     def request(self, delay_s: float = 0.0) -> None:
         """Make sure that a new call begins within ``delay_s`` seconds, or when the current one has ended."""
-        if (due := self._loop.clock() + delay_s) < self._due and not self._services.stopped:
+        if (due := self._loop.clock() + delay_s) < self._due and not self._chores.stopped:
             self._due = due
             self._arm()
 
@@ -96,15 +96,15 @@ class Service:
         self._task = spawn(self._run())
 
     async def _run(self) -> None:
-        services = self._services
+        chores = self._chores
         # This call also serves the requests that were made while its task was waiting to start.
         self._due = math.inf if self._due <= self._loop.clock() else self._due
         try:
             delay_s = await self._work()
             self._due = min(self._due, self._loop.clock() + delay_s)
         except Exception as error:
-            log_retry(services.storage, services.name(), error)
-            self._due = self._loop.clock() + services.retry_s
+            log_retry(chores.storage, chores.name(), error)
+            self._due = self._loop.clock() + chores.retry_s
         if self._task is asyncio.current_task():
             self._task = None
             self._arm()

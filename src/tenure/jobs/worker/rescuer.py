@@ -10,7 +10,7 @@ from typing import Final
 from tenure.jobs.attempt.claim import Claim, Worker
 from tenure.jobs.attempt.rescue import rescue_all
 from tenure.jobs.model import states
-from tenure.jobs.worker.chores import Services
+from tenure.jobs.worker.chores import Chores
 from tenure.runtime.errors import VersionConflictError
 
 # How soon to try again when a dead worker's transaction still holds the lease of a run.
@@ -33,15 +33,13 @@ class Rescuer:
         is_responsible: returns whether this worker makes the periodic check.
     """
 
-    def __init__(
-        self, services: Services, worker: Callable[[], Worker | None], is_responsible: Callable[[], bool]
-    ) -> None:
-        self._storage = services.storage
+    def __init__(self, chores: Chores, worker: Callable[[], Worker | None], is_responsible: Callable[[], bool]) -> None:
+        self._storage = chores.storage
         self._worker = worker
         self._is_responsible = is_responsible
-        self._checker = services.add(self._check)
-        self._clearer = services.add(self._clear_all)
-        self._waker = services.add(self._wake_resolved)
+        self._checker = chores.add(self._check)
+        self._clearer = chores.add(self._clear_all)
+        self._waker = chores.add(self._wake_resolved)
         self._unsettled: dict[Claim, float] = {}
 
     @property

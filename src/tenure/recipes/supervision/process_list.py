@@ -15,7 +15,7 @@ from tenure.core.values import LeasePeriod
 from tenure.electors.candidates.replicas import replica_of
 from tenure.electors.options import ElectionOptions
 from tenure.electors.reports.records import backend_time, process_list_lease
-from tenure.recipes.supervision.placement import Member, checksum
+from tenure.recipes.supervision.placement import Participant, checksum
 
 # Each process reads all members in each refresh, so a member names at most this many failing keys.
 FAILING_KEYS_MAX: Final = 64
@@ -32,7 +32,7 @@ class ProcessList:
 
     def __init__(self, coordinator: AsyncBaseCoordinator, name: str, options: ElectionOptions, origin: str) -> None:
         self.id = coordinator._backend.loop.entropy(8).hex()
-        self.members: dict[str, Member] = {}
+        self.members: dict[str, Participant] = {}
         self.origins: set[str] = set()
         self._origin = origin
         self.lease_s = arguments.lease_ms(options.lease_time) / 1000
@@ -76,7 +76,7 @@ class ProcessList:
         for holder in sorted(holders, key=lambda each: each.token):
             said = holder.metadata
             failing = frozenset(str(said.get("failing", "")).split())
-            member = Member(holder.node_id, str(said.get("replica")), bool(said.get("aside")), failing)
+            member = Participant(holder.node_id, str(said.get("replica")), bool(said.get("aside")), failing)
             self.members[str(said.get("member", holder.token))] = member
 
     async def read_expiries(self) -> list[float]:
@@ -96,7 +96,7 @@ class ProcessList:
             expiries += [each.until.timestamp() + offset for each in crashes if each.end == "expired" and each.until]
         return expiries
 
-    def others(self) -> list[Member]:
+    def others(self) -> list[Participant]:
         return [member for member_id, member in self.members.items() if member_id != self.id]
 
 
