@@ -121,6 +121,31 @@ class Stopping(enum.Enum):
     STOPPED = enum.auto()
 
 
+class CallState(enum.Enum):
+    """Whether a call makes progress. Only ``GIVEN_UP`` is final."""
+
+    WORKING = enum.auto()
+    # It hangs, and is reported, but keeps its lease.
+    LATE = enum.auto()
+    # It hangs and its term is over, as by a timeout or a revocation. That counts as a failure.
+    GIVEN_UP = enum.auto()
+
+
+class GivenUpBy(enum.Enum):
+    """What in this process has ended the term of a call that hangs."""
+
+    TIMEOUT = enum.auto()
+    PREEMPTION = enum.auto()
+
+
+class _FirstOutcome(enum.Enum):
+    """An endless call that has succeeded may still fail later."""
+
+    NONE_YET = enum.auto()
+    SUCCESS = enum.auto()
+    FAILURE = enum.auto()
+
+
 class WatchedCall:
     """One call of the user's function, which the current task awaits.
 
@@ -132,9 +157,7 @@ class WatchedCall:
 
     Attributes:
         thread: the identifier of the thread that runs a blocking function, or None.
-        has_failed: whether it has raised, or was hanging when it ended.
-        timed_out: whether the watchdog has ended the lease.
-        hung_s: while the call is being reported, the limit that it has exceeded, and otherwise 0.
+        hung_s: the limit that it has exceeded, or 0 while its ``state`` is ``WORKING``.
         unwanted_at: from when it should no longer be running, because its term is over.
         returned_at: when the function returned or raised, or None while it runs.
         slots: the leases of the ``Limit`` objects that it has entered.
@@ -153,17 +176,15 @@ class WatchedCall:
         assert task is not None
         self.lease = lease
         self.thread: int | None = None
-        self.has_failed = False
-        self.timed_out = False
         self.hung_s = 0.0
+        self.given_up_by: GivenUpBy | None = None
         self.listens = Listens.NOT_AT_ALL if rules.timeout_s is None else Listens.AT_HEARTBEATS
         self.stopping = Stopping.NOT_YET
         self.unwanted_at = math.inf
         self.returned_at: float | None = None
         self.slots: list[context.AnyLease] = []
         self.rules = rules
-        self._was_preempted = False
-        self._has_succeeded = False
+        self._outcome = _FirstOutcome.NONE_YET
         self._first_heartbeat_at = math.inf
         self._on_success = on_success
         self._on_change = on_change
@@ -171,10 +192,10 @@ class WatchedCall:
         # A failed task has the error, whose traceback has this object. That cycle would keep the call's variables.
         self._task = weakref.ref(task)
         self._clock = lease._state.owner.clock
-        self._is_judged = not rules.is_endless
         self._stop_timer: asyncio.TimerHandle | None = None
         self._refused_heartbeats = 0
-        self.began_at = self.heartbeat_at = self._alive_until = self._clock()
+        self._alive_until = -math.inf
+        self.began_at = self.heartbeat_at = self._clock()
         if rules.late_after_s < math.inf:
             _running.get().add(self)
 
@@ -192,18 +213,21 @@ class WatchedCall:
             raise
         self.heartbeat_at = self._clock()
         self._first_heartbeat_at = min(self._first_heartbeat_at, self.heartbeat_at)
-        self._is_judged = True
         if self.listens is Listens.NOT_AT_ALL:
             self.listens = Listens.AT_HEARTBEATS
 
     def show_life(self, for_s: float = 0.0) -> None:
         """Note a sign of life that is valid for ``for_s``. Unlike a heartbeat, it does not put off the timeout."""
         self._alive_until = self._clock() + for_s
-        self._is_judged = True
 
     @property
     def has_sent_heartbeat(self) -> bool:
         return self._first_heartbeat_at < math.inf
+
+    @property
+    def _can_fall_silent(self) -> bool:
+        """Whether silence counts against it. An endless call must first have given a sign of life."""
+        return not self.rules.is_endless or self.has_sent_heartbeat or self._alive_until > -math.inf
 
     @property
     def has_progressed(self) -> bool:
@@ -214,19 +238,28 @@ class WatchedCall:
         """Return whether it has sent more than one heartbeat, and the last one lately."""
         return self.heartbeat_at > self._first_heartbeat_at and now - self.heartbeat_at < STEADY_S
 
+    @property
+    def _is_undecided(self) -> bool:
+        return self._outcome is _FirstOutcome.NONE_YET and self.state is CallState.WORKING
+
     def check_endless(self, now: float, *, expects_heartbeats: bool) -> None:
         """Let an endless call succeed if it has worked for long enough. Thread-safe."""
-        if self._has_succeeded or self.hung_s:
+        if not self._is_undecided:
             return
         is_steady = self.has_progressed if expects_heartbeats else now - self.began_at >= STEADY_S
         if is_steady:
             call_loop(self._loop, self.succeed)
 
     def succeed(self) -> None:
-        if not self._has_succeeded and not self.lease.lost.is_set():
-            self._has_succeeded = True
+        if self._outcome is _FirstOutcome.NONE_YET and not self.lease.lost.is_set():
+            self._outcome = _FirstOutcome.SUCCESS
             if self._on_success is not None:
                 self._on_success()
+
+    def fail(self) -> None:
+        """Note that it has raised, or was hanging when it ended."""
+        if self._outcome is _FirstOutcome.NONE_YET:
+            self._outcome = _FirstOutcome.FAILURE
 
     def alive_at(self, now: float) -> float:
         """Return the time of an endless call's latest sign of life in its term. Thread-safe."""
@@ -235,7 +268,7 @@ class WatchedCall:
 
     def unfinished_s(self, now: float) -> float:
         """Return how long it has run, or 0 if it has succeeded, raised or hung. Thread-safe."""
-        if self._has_succeeded or self.has_failed or self.hung_s:
+        if not self._is_undecided:
             return 0.0
         return max(0.0, self._worked_until(now) - self.began_at)
 
@@ -244,7 +277,7 @@ class WatchedCall:
 
     def attempt_s(self, now: float) -> float:
         """Return how long the attempt has taken. In an endless call that works, each sign of life begins a new one."""
-        if self.rules.is_endless and (self._has_succeeded or self._is_judged):
+        if self.rules.is_endless and (self._outcome is _FirstOutcome.SUCCESS or self._can_fall_silent):
             return self.silent_s(now)
         return now - self.began_at
 
@@ -252,31 +285,35 @@ class WatchedCall:
 
     def silent_s(self, now: float) -> float:
         """Return the time since the last sign of life, or 0 for an endless call that has given none."""
-        if not self._is_judged:
+        if not self._can_fall_silent:
             return 0.0
         return now - max(self.heartbeat_at, self._alive_until)
 
     @property
-    def is_given_up(self) -> bool:
-        """Whether it hangs and its term is over, as by a timeout or a revocation. That counts as a failure."""
+    def state(self) -> CallState:
         if not self.hung_s:
-            return False
+            return CallState.WORKING
         lost = self.lease.lost
-        return self.timed_out or self._was_preempted or (lost.is_set() and lost.reason is not LossReason.CLOSING)
+        if self.given_up_by is not None or (lost.is_set() and lost.reason is not LossReason.CLOSING):
+            return CallState.GIVEN_UP
+        return CallState.LATE
 
     def set_hung(self, hung_s: float) -> None:
-        if hung_s != self.hung_s and not self.is_given_up:
-            self.hung_s = hung_s
-            if self._on_change is not None and not self.is_given_up:
-                self._on_change()
+        is_final = self.state is CallState.GIVEN_UP
+        if hung_s == self.hung_s or is_final:
+            return
+        self.hung_s = hung_s
+        if self._on_change is not None and self.state is not CallState.GIVEN_UP:
+            self._on_change()
 
     def time_out(self, timeout_s: float) -> None:
         self.hung_s = timeout_s
-        self.timed_out = True
+        self.given_up_by = GivenUpBy.TIMEOUT
 
     def note_preemption(self) -> None:
         """Count a call that hangs now as given up, although the preemption's cancellation may end the hang."""
-        self._was_preempted = self.hung_s > 0
+        if self.state is CallState.LATE:
+            self.given_up_by = GivenUpBy.PREEMPTION
 
     def error(self) -> TimeoutError:
         return TimeoutError(f"the call made no progress for {self.hung_s:g} s")
@@ -291,7 +328,7 @@ class WatchedCall:
         return contextlib.nullcontext(self._add_slot if is_limit else lambda lock: None)
 
     def _add_slot(self, slot: context.AnyLease) -> None:
-        if self.is_given_up:
+        if self.state is CallState.GIVEN_UP:
             # Its slot would be taken away at once, and so would those of all calls behind it.
             raise NotLeaderError(f"the call lost {self.lease.name!r} while it waited for a Limit", "let it end")
         self.slots = [each for each in (*self.slots, slot) if not each._state.reason]
@@ -355,7 +392,7 @@ class WatchedCall:
         _running.get().discard(self)
         self.note_return()
         if self.hung_s:
-            self.has_failed = True
+            self.fail()
         self.set_hung(0.0)
         if self._stop_timer is not None:
             self._stop_timer.cancel()
