@@ -16,7 +16,9 @@ import threading
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Any, Final, Protocol
 
+from tenure.core.api.coordinator import AsyncBaseCoordinator, BaseCoordinator
 from tenure.electors import unstarted
+from tenure.electors.life_cycle import Service
 from tenure.electors.runs.background import background
 from tenure.runtime.errors import UsageError
 from tenure.runtime.forks import this_process
@@ -142,7 +144,7 @@ class _Managed:
                 f"serve cannot run {type(target).__name__}",
                 "pass each job, schedule, leader, supervisor or latch as an argument of its own",
             )
-        if getattr(target, "_started_in", None) not in (None, this_process()):
+        if isinstance(target, Service) and target._started_in not in (None, this_process()):
             raise UsageError(
                 f"this {type(target).__name__} was started in the parent process", "start it after the fork, not before"
             )
@@ -151,7 +153,7 @@ class _Managed:
                 f"this {type(target).__name__} or its coordinator is closed", "call serve before you close it"
             )
         self.is_async = inspect.iscoroutinefunction(close)
-        self.is_resource = not hasattr(target, "_wait_closed")
+        self.is_resource = not isinstance(target, Service)
 
     def start(self) -> object:
         if hasattr(self.target, "start") and not getattr(self.target, "started", False):
@@ -159,8 +161,10 @@ class _Managed:
         return None
 
     def add_to(self, group: ServiceGroup) -> None:
-        if hasattr(self.target, "_begin_closing"):
-            group.add(self.target._begin_closing, None if self.is_resource else self.target._wait_closed)
+        if isinstance(self.target, Service):
+            group.add(self.target._begin_closing, self.target._wait_closed)
+        elif isinstance(self.target, (BaseCoordinator, AsyncBaseCoordinator)):
+            group.add(self.target._begin_closing)
 
     async def close_async(self) -> None:
         if self.is_async:

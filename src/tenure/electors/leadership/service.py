@@ -15,6 +15,7 @@ from typing import Any, Final, Generic, TypeVar, cast
 from tenure.core.api.lease import AsyncLease
 from tenure.electors import context, unstarted
 from tenure.electors.leadership.calls import current_call
+from tenure.electors.life_cycle import Service
 from tenure.electors.runs.background import background
 from tenure.runtime.errors import UsageError
 from tenure.runtime.forks import exit_forked_child, this_process
@@ -88,7 +89,7 @@ class ServiceTask(ABC):
             await self.close()
 
 
-class ServiceOwner(ABC, Generic[S]):
+class ServiceOwner(Service, Generic[S]):
     """A leader, latch or supervisor, which starts at most one ``ServiceTask``. Error messages call it ``_noun``."""
 
     _noun: str
@@ -183,8 +184,6 @@ class AsyncService(ServiceOwner[S]):
 
 class BlockingService(ServiceOwner[S]):
     """Runs its service on the background loop, and closes it at interpreter exit."""
-
-    _started_in: object = None
 
     def _launch(self, service: S) -> None:
         async def start() -> None:
