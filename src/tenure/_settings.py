@@ -10,7 +10,7 @@ import math
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 from tenure.core.limits import DRAIN_TIMEOUT_S
 from tenure.runtime import logs
@@ -314,6 +314,14 @@ def is_raft_target(target: object) -> bool:
     return True
 
 
+class _Setting(NamedTuple):
+    """An argument, or else its variable. ``source`` is what the user calls it."""
+
+    value: object
+    source: str
+    is_variable: bool
+
+
 def check_one_backend(given: Mapping[str, Any], environ: Variables, label: Callable[[str], str] = "{}=".format) -> None:
     """Raise UsageError if the settings select two backends. It omits their values, which may contain a password.
 
@@ -321,25 +329,33 @@ def check_one_backend(given: Mapping[str, Any], environ: Variables, label: Calla
         given: the arguments of ``connect`` or ``join``, each of which replaces its own variable.
         label: returns what the user calls an argument.
     """
-    values: dict[str, Any] = {}
-    sources: dict[str, str] = {}
-    for name in ("target", "single", "peers", "discover", "listen", "advertise"):
-        option = CONNECT if name == "target" else SETTINGS[name.upper()]
+
+    def setting(name: str, option: Option) -> _Setting:
         if given.get(name) is not None:
-            values[name] = given[name]
-            sources[name] = label(name)
-        else:
-            values[name] = option.value_in(environ) if name == "single" else option.text_in(environ)
-            sources[name] = option.variable
-    groups = [sources[name] for name in ("single", "peers", "discover") if values[name]]
+            return _Setting(given[name], label(name), is_variable=False)
+        value = option.value_in(environ) if option.read is None else option.text_in(environ)
+        return _Setting(value, option.variable, is_variable=True)
+
+    target = setting("target", CONNECT)
+    single, peers, discover, listen, advertise = (
+        setting(name, SETTINGS[name.upper()]) for name in ("single", "peers", "discover", "listen", "advertise")
+    )
+    groups = [each for each in (single, peers, discover) if each.value]
     # ``NodeConfig`` checks the arguments against each other.
-    if len(groups) > 1 and any(source.startswith(PREFIX) for source in groups):
+    if len(groups) > 1 and any(each.is_variable for each in groups):
         raise _two_backends(groups[0], groups[-1])
-    for name in map(str.lower, GROUP_KEYS):
-        if values["target"] and values[name] and not _targets_own_group(values):
-            raise _two_backends(sources["target"], sources[name])
-    if given.get("target") is not None:
-        check_replaced_target(given["target"], sources["target"], CONNECT.text_in(environ))
+
+    # A node may share its environment with the clients that connect to it.
+    own_nodes = {node for each in (listen, advertise, peers, discover) for node in _listed(each.value)}
+    host, _, port = str(listen.value).rpartition(":")
+    if host in ("0.0.0.0", "[::]") and not discover.value:
+        own_nodes |= {f"{loopback}:{port}" for loopback in ("127.0.0.1", "[::1]", "localhost")}
+    if target.value and own_nodes.isdisjoint(_listed(target.value)):
+        for group in (discover, listen, peers):
+            if group.value:
+                raise _two_backends(target, group)
+    if not target.is_variable:
+        check_replaced_target(target.value, target.source, CONNECT.text_in(environ))
 
 
 def check_replaced_target(target: object, source: str, replaced: str) -> None:
@@ -350,13 +366,8 @@ def check_replaced_target(target: object, source: str, replaced: str) -> None:
     """
     from tenure.stores import lookup
 
-    def places(value: object) -> set[str]:
-        if isinstance(value, (list, tuple)):
-            return set(map(str, value))
-        return set(name_list(str(value).partition("?")[0]))
-
     # "local" and Django's "database" are not addresses, and the code may have resolved the latter.
-    if ":" not in replaced or not places(target).isdisjoint(places(replaced)):
+    if ":" not in replaced or not _listed(target).isdisjoint(_listed(replaced)):
         return
     if lookup.is_sqlite(target) and lookup.is_url(replaced) and not lookup.is_sqlite(replaced):
         raise UsageError(
@@ -368,24 +379,17 @@ def check_replaced_target(target: object, source: str, replaced: str) -> None:
     log.warning_once("settings.ignored hint=%s", hint)
 
 
-def _targets_own_group(values: Mapping[str, Any]) -> bool:
-    """A node may share its environment with the clients that connect to it."""
-
-    def listed(name: str) -> set[str]:
-        value = values[name]
-        return set(map(str, value) if isinstance(value, (list, tuple)) else name_list(str(value)))
-
-    nodes = listed("listen") | listed("advertise") | listed("peers") | listed("discover")
-    host, _, port = str(values["listen"]).rpartition(":")
-    if host in ("0.0.0.0", "[::]") and not values["discover"]:
-        nodes |= {f"{loopback}:{port}" for loopback in ("127.0.0.1", "[::1]", "localhost")}
-    return not nodes.isdisjoint(listed("target"))
+def _listed(value: object) -> set[str]:
+    """Return the addresses in a list or a comma-separated string, or else a URL without its query."""
+    if isinstance(value, (list, tuple)):
+        return set(map(str, value))
+    return set(name_list(str(value).partition("?")[0]))
 
 
-def _two_backends(target: str, group: str) -> UsageError:
+def _two_backends(first: _Setting, group: _Setting) -> UsageError:
     return UsageError(
-        f"{target} and {group} are both set, and each selects a backend",
-        f"remove {target} to use the Raft group of {group}, or else remove {group}",
+        f"{first.source} and {group.source} are both set, and each selects a backend",
+        f"remove {first.source} to use the Raft group of {group.source}, or else remove {group.source}",
     )
 
 
