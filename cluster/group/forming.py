@@ -278,7 +278,10 @@ def may_be_left_over(me: Report, survey: Survey) -> bool:
 
 
 def _shows_group(report: Report, survey: Survey) -> bool:
-    """A cluster id alone may be left over from a group that ended long ago."""
+    """Return whether a report shows that a group exists.
+
+    A cluster id alone may be left over from a group that ended long ago.
+    """
     return report.best_log is not None or report.cluster_id in survey.led
 
 

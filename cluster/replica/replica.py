@@ -220,7 +220,7 @@ class Replica(NodeOwner):
             await sleep(self.env, self._scout.back_off_s)
 
     async def _found(self) -> None:
-        """The node forms the group with the other founders. Give that up if the conditions for it have ended."""
+        """Watch the node form the group with the other founders, and give that up if the conditions have ended."""
         decision = await self._join_or_decide()
         if decision is None:
             return
@@ -231,7 +231,10 @@ class Replica(NodeOwner):
             self.update(restart=True, voters=0)
 
     async def _watch_as_spare(self) -> None:
-        """A spare that starts beside another group, and finds no sign of its own, starts over as a new replica."""
+        """Look for this spare's group.
+
+        A spare that starts beside another group, and finds no sign of its own, starts over as a new replica.
+        """
         survey = await self._survey()
         if self._has_used_group() or not forming.may_be_left_over(self.report(), survey):
             self._act_on(survey)
@@ -242,7 +245,7 @@ class Replica(NodeOwner):
             self._wait(self._why_no_leader(survey))
 
     async def _watch_as_voter(self) -> None:
-        """A voter without a leader may be needed for a recovery."""
+        """Watch the group, and take part in a recovery if it has lost its leader."""
         if self._has_lost_managed_leader():
             await self._watch_for_recovery()
         else:
@@ -282,7 +285,7 @@ class Replica(NodeOwner):
         await self.running()
 
     def _note_host(self) -> None:
-        """The certificate must name this host or a name in discovery, so check it once both are known."""
+        """Have the certificate checked once this host and the names in discovery are known, since it must name one."""
         knows_names = self.config.discover is None or bool(self._scout.listed)
         if self.tls is not None and knows_names and self.directory.is_placed and not self.config.single:
             self.tls.own_host = self.directory.address.host
@@ -537,7 +540,10 @@ class Replica(NodeOwner):
             self.processes.publish(rollout_ready=True)
 
     def _certificate_problem(self) -> CoordinationError | None:
-        """Such a replica may get connections in one direction, but two of them cannot connect at all."""
+        """Return the error for a certificate that this replica cannot use, if any.
+
+        Such a replica may get connections in one direction, but two of them cannot connect at all.
+        """
         if self.tls is None or not (problem := self.tls.problem()):
             return None
         return AuthenticationError(problem, "replace the files; the node reads them again without a restart")

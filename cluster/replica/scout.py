@@ -120,7 +120,10 @@ class Scout:
         return listen
 
     def note_caller(self, address: str) -> None:
-        """After a blue-green switch, discovery lists only the new replicas, so they must be found by the old ones."""
+        """Remember a replica that has called this one.
+
+        After a blue-green switch, discovery lists only the new replicas, so they must be found by the old ones.
+        """
         if len(self._callers) < REMEMBERED_MAX:
             self._callers.add(address)
 
@@ -257,7 +260,7 @@ class Scout:
         return await self._ask_nodes(me, addresses, RESPONSE_TIMEOUT_S, enough, SEARCH_CONCURRENCY, self._links)
 
     def _without_strangers(self, answers: NodeAnswers, known: Collection[str]) -> Survey:
-        """A replica that discovery has never listed only counts if it has a group."""
+        """Return the survey without replicas that have no group and that discovery has never listed."""
         survey = self._survey_of(answers)
         reports = {address: each for address, each in survey.reports.items() if address in known or each.cluster_id}
         return survey._replace(reports=reports)

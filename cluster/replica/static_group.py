@@ -20,7 +20,10 @@ class StaticGroup:
         self._drain: StaticDrain | None = None
 
     def needs_leader(self) -> bool:
-        """A replica that is no member works as a client, and learns about the group from the replies to its offers."""
+        """Return whether this replica has to look for the Raft leader.
+
+        A replica that is no member works as a client, and learns about the group from the replies to its offers.
+        """
         return not self._directory.meta.joined
 
     def needs_survey(self, node: Node, since_last_s: float) -> bool:

@@ -145,7 +145,10 @@ class Survivor:
         self._owner.update(**changes, predecessors=earlier, inherited=inherited)
 
     def _save_victory(self, me: Report) -> None:
-        """The votes cannot be counted again after a crash, because the new state replaces the list of members."""
+        """Store that this replica has won the vote for the recovery.
+
+        The votes cannot be counted again after a crash, because the new state replaces the list of members.
+        """
         storage = self._directory.storage
         self._owner.update(successor=me.candidacy, inherited=(*storage.meta.inherited, storage.log_end))
 

@@ -22,7 +22,10 @@ if TYPE_CHECKING:
 
 
 async def _has_losses(requests: Requests) -> bool:
-    """An incident is a problem even without jobs, because their registrations may be among the lost writes."""
+    """Return whether the store may have lost writes.
+
+    An incident is a problem even without jobs, because their registrations may be among the lost writes.
+    """
     if (known := requests.backend.known_losses()) is None:
         with contextlib.suppress(Unavailable):
             known = await requests.losses()

@@ -243,7 +243,10 @@ def lost_during_work(lease: LeaseBase) -> LeaseLostError:
 
 
 def log_unconfirmed_release(lease: LeaseBase, failure: CoordinationError) -> None:
-    """The work is already done, so its caller gets the result anyway. At worst, the lease expires."""
+    """Log a release that failed.
+
+    The work is already done, so its caller gets the result anyway. At worst, the lease expires.
+    """
     logger.warning("lease.release_unconfirmed name=%s token=%d error=%s", lease.name, lease.token, failure)
 
 

@@ -66,7 +66,10 @@ async def _has_finished(claim: Claim) -> bool:
 
 
 def _release_if_lost(lease: AnyLease) -> None:
-    """A coordinator that closes waits for its leases to be released, but it must not wait for a hanging call."""
+    """Release the lease as soon as it is lost.
+
+    A coordinator that closes waits for its leases to be released, but it must not wait for a hanging call.
+    """
     lease.lost.on_set(lambda: release_all_soon([lease]))
 
 
