@@ -33,14 +33,13 @@ _HINTS: Final = {
 
 
 def check_exposure(listen: Iterable[Address], secrets: Secrets, tls: object | None, insecure: bool) -> None:
-    """Raise UsageError if other machines could connect without a secret or TLS, unless ``insecure`` is true."""
+    """Raise UsageError if other machines could connect without a secret or a certificate, unless ``insecure``."""
     if secrets or tls is not None or insecure:
         return
     for address in listen:
         if not address.is_loopback:
             raise UsageError(
-                f"{address} can be reached from other machines, but there is no secret and no TLS, so anyone could "
-                "connect",
+                f"{address} can be reached from other machines, but there is no secret, so anyone could connect",
                 "configure the same secret (--secret-file) on all nodes and clients, listen on a loopback address, "
                 "or accept the risk with --insecure",
             )

@@ -96,7 +96,7 @@ class Scout:
     async def where_to_listen(self, listen: Address) -> Address:
         """Return ``listen``, or a wildcard if it is this machine's name and the others could not connect to that.
 
-        Without a secret or TLS, it is always ``listen``.
+        Without a secret or certificates, it is always ``listen``.
         """
         if listen.is_loopback or listen.host in ANY_HOSTS or is_numeric(listen.host):
             return listen

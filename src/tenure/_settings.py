@@ -168,7 +168,12 @@ SECRET_FILE = Option(
     metavar="FILE",
 )
 TLS: tuple[Option, ...] = (
-    Option("--tls-cert", "PEM file with this process's certificate; TLS needs all three files", str, metavar="FILE"),
+    Option(
+        "--tls-cert",
+        "PEM file with this process's optional certificate; needs --tls-key and --tls-ca",
+        str,
+        metavar="FILE",
+    ),
     Option("--tls-key", "PEM file with the certificate's unencrypted private key", str, metavar="FILE"),
     Option("--tls-ca", "PEM file with the CA that signed the peers' certificates", str, metavar="FILE"),
 )
@@ -244,7 +249,7 @@ NODE: tuple[Option, ...] = (
     ),
     SECRET_FILE,
     *TLS,
-    Option("--insecure", "allow other machines to connect without a secret or TLS"),
+    Option("--insecure", "allow other machines to connect without a secret or certificates"),
     Option(
         "--election-timeout",
         "seconds without a Raft leader before this node starts an election; randomized up to twice this value",
@@ -438,7 +443,9 @@ def tls_of(files: Mapping[str, Any]) -> Tls | None:
     if len(missing) == len(files):
         return None
     if missing:
-        hint = "TLS needs all three options, or the variables TENURE_TLS_CERT, TENURE_TLS_KEY and TENURE_TLS_CA"
+        hint = (
+            "a certificate needs all three options, or the variables TENURE_TLS_CERT, TENURE_TLS_KEY and TENURE_TLS_CA"
+        )
         raise UsageError(f"missing {' and '.join(missing)}", hint)
     from tenure.cluster.net.tls import Tls
 

@@ -89,7 +89,7 @@ def test_listener_is_not_widened_without_a_secret(caplog: pytest.LogCaptureFixtu
 def test_a_node_listens_where_the_other_machines_reach_it(stack: ExitStack, me: str, listen: str) -> None:
     config = choose(stack, ["gone:7101", "there:7101", me])
     assert (config.address, where_to_listen(replace(config, secrets=SECRET))) == (me, listen)
-    with pytest.raises(tenure.UsageError, match="no secret and no TLS"):
+    with pytest.raises(tenure.UsageError, match="no secret"):
         config.check()
 
 

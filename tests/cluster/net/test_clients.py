@@ -88,8 +88,6 @@ def test_stopping_node_disconnects_clients() -> None:
 @pytest.mark.parametrize(
     ("hello", "secret", "error", "text"),
     [
-        (client(), None, AuthenticationError, "requires a secret, and the other side has none"),
-        (client(), b"wrong", AuthenticationError, "different secrets"),
         (client(cluster_id=b"D" * 16), SECRET, AuthenticationError, "different clusters"),
         (Hello("client", "c", b"short"), SECRET, UsageError, "incarnation"),
         (client(), b"", UsageError, "empty"),

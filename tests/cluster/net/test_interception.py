@@ -99,8 +99,8 @@ async def relay_to(node: Node, contexts: tuple[SSLContext, SSLContext] | None = 
         await asyncio.gather(*tasks)
 
 
-async def intercept(env: RealEnv, tls: Credentials | None) -> tuple[bytes, list[bytes]]:
-    """Let a client talk through the relay, which then writes too. Returns what it saw, and what the node received."""
+async def intercept(env: RealEnv, tls: Credentials | None) -> None:
+    """Let a client talk through the relay, and check that the relay can neither read nor write."""
     (node,) = await mesh(env, 1, tls=tls)
     received: list[bytes] = []
     async with relay_to(node) as relay:
@@ -114,16 +114,12 @@ async def intercept(env: RealEnv, tls: Credentials | None) -> tuple[bytes, list[
         relay.to_node.write(FORGED)
         await until(lambda: FORGED in received or node.ends, "the node takes the forged request or disconnects")
         connection.close()
-    return relay.seen, received
+    assert PRIVATE not in relay.seen
+    assert received == [PRIVATE]
 
 
 def test_with_only_a_secret_a_passthrough_works_but_can_neither_read_nor_write() -> None:
-    async def work(env: RealEnv) -> None:
-        seen, received = await intercept(env, None)
-        assert PRIVATE not in seen
-        assert received == [PRIVATE]
-
-    run(work)
+    run(lambda env: intercept(env, None))
 
 
 @pytest.mark.shows("G6")
@@ -157,12 +153,7 @@ def test_node_refuses_that_relay_even_if_the_client_does_not(monkeypatch: pytest
 
 
 def test_with_tls_a_passthrough_works_but_can_neither_read_nor_write(certificates: dict[str, Credentials]) -> None:
-    async def work(env: RealEnv) -> None:
-        seen, received = await intercept(env, certificates["group"])
-        assert PRIVATE not in seen
-        assert received == [PRIVATE]
-
-    run(work)
+    run(lambda env: intercept(env, certificates["group"]))
 
 
 @pytest.mark.shows("G6")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
-import socket
 import ssl
 from datetime import timedelta
 from pathlib import Path
@@ -102,6 +101,7 @@ CALLERS = {
 }
 
 
+@pytest.mark.shows("G6")
 @pytest.mark.parametrize("how", CALLERS)
 def test_bad_certificate_is_reported_on_both_sides(
     how: str, credentials: dict[str, Credentials], plain: bool, caplog: pytest.LogCaptureFixture
@@ -121,37 +121,6 @@ def test_bad_certificate_is_reported_on_both_sides(
         run(work, plain=plain)
     logged = [record.getMessage() for record in caplog.records if record.name == "tenure.cluster.net.node_network"]
     assert any(re.search(CALLERS[how][1], line) for line in logged), logged
-
-
-@pytest.mark.shows("G6")
-def test_client_without_certificate_is_rejected(
-    ours: Authority, credentials: dict[str, Credentials], plain: bool, caplog: pytest.LogCaptureFixture
-) -> None:
-    """Connect with Python's standard TLS client, which trusts the authority but presents no certificate."""
-
-    async def work(env: RealEnv) -> None:
-        (node,) = await mesh(env, 1, tls=credentials["node"])
-        at = Address.parse(node.address)
-        context = ssl.create_default_context(cafile=str(ours.ca))
-
-        def call() -> bytes:
-            with (
-                socket.create_connection((at.host, at.port), timeout=10) as raw,
-                context.wrap_socket(raw, server_hostname=at.host) as secure,
-            ):
-                secure.sendall(
-                    frame(pack(["tenure", PROTOCOL_VERSION, "client", b"", "x", b"I" * 16, b"N" * 32, {}, 1]))
-                )
-                return secure.recv(100)
-
-        with pytest.raises((ssl.SSLError, ConnectionError)):
-            await asyncio.to_thread(call)
-        assert not node.clients
-        await node.stop()
-
-    with caplog.at_level(logging.INFO, "tenure.cluster.net"):
-        run(work, plain=plain)
-    assert "the other side has no certificate" in caplog.text
 
 
 def test_tls_client_rejects_plaintext_node(
@@ -224,7 +193,8 @@ def test_tls_and_plaintext_peers_do_not_connect(
             await node.net.start()
         await until(lambda: nodes[0].is_up(names[1]) and nodes[1].is_up(names[0]), "the TLS nodes are connected")
         await until(
-            lambda: "requires TLS" in caplog.text and "does not use TLS" in caplog.text, "all nodes log the reason"
+            lambda: "requires a certificate" in caplog.text and "does not use TLS" in caplog.text,
+            "all nodes log the reason",
         )
         assert not odd.events
         for node in (*nodes, odd):

@@ -1,4 +1,4 @@
-"""The service in ``deploy/embedded``: its settings, its certificate, and a client outside the replicas."""
+"""The service in ``deploy/embedded`` with a certificate added, and a client outside the replicas."""
 
 from __future__ import annotations
 
