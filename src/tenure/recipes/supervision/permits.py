@@ -5,14 +5,23 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable
+from typing import Final
+
+# After this many calls have been admitted, the event loop gets to run its other tasks.
+BATCH: Final = 25
 
 
 class Permits:
-    """A semaphore that lets new keys go first, and from which thousands can withdraw at once."""
+    """A semaphore that lets new keys go first, and from which thousands can withdraw at once.
+
+    Keys that are due wait here, even if the number of permits is unlimited. In the event loop's own queue, they would
+    make each iteration take seconds, and the supervisor needs dozens of iterations to take over a key.
+    """
 
     def __init__(self, free: float, clock: Callable[[], float]) -> None:
         self._free = free
         self._clock = clock
+        self._left_in_batch = BATCH
         self._waiting_since: OrderedDict[asyncio.Future[None], float] = OrderedDict()
 
     async def take(self, *, first: bool) -> None:
@@ -37,8 +46,15 @@ class Permits:
         return now - min(self._waiting_since.values(), default=now)
 
     def _admit(self) -> None:
-        while self._free >= 1 and self._waiting_since:
+        while self._free >= 1 and self._left_in_batch and self._waiting_since:
             permit, _ = self._waiting_since.popitem(last=False)
             if not permit.cancelled():
                 self._free -= 1
+                self._left_in_batch -= 1
                 permit.set_result(None)
+                if not self._left_in_batch:
+                    permit.get_loop().call_soon(self._begin_batch)
+
+    def _begin_batch(self) -> None:
+        self._left_in_batch = BATCH
+        self._admit()
