@@ -20,7 +20,7 @@ EXAMPLES = examples("README.md")
 
 
 def test_every_example_is_run_here() -> None:
-    assert set(EXAMPLES) == {"election", "production"}
+    assert set(EXAMPLES) == {"election", "production", "store"}
     elsewhere = {Path(name).stem.replace("_", "-") for name in markdown_files() if examples(name)} - {"README"}
     files = [
         path for room in ("docs", "integrations") for path in (Path(__file__).parent.parent / room).glob("test_*.py")
@@ -77,6 +77,13 @@ def test_election_runs_with_the_production_line_and_a_strategy(tmp_path: Path) -
         create_credentials(reader)
         reader.save("leader.py", program.replace('"consumer"', f'"consumer", {strategy}'))
         the_one_of([reader.start(as_replica("python leader.py", number)) for number in (1, 2, 3)], "leader.elected")
+
+
+def test_election_runs_with_the_line_for_postgresql(postgres: str, tmp_path: Path) -> None:
+    line = re.sub(r'"postgresql:.*?"', repr(postgres), EXAMPLES["store"])
+    with Reader(tmp_path) as reader:
+        reader.save("leader.py", re.sub(r"coordinator = .*\n", line, EXAMPLES["election"]))
+        the_one_of([reader.start("exec python leader.py") for _ in range(2)], "leader.elected")
 
 
 def test_the_same_line_starts_three_nodes_which_keep_their_data(tmp_path: Path) -> None:

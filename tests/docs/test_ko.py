@@ -12,7 +12,7 @@ from tests.support import eventually
 
 
 def test_election_examples_are_those_of_the_readme() -> None:
-    for name in ("election", "production"):
+    for name in ("election", "production", "store"):
         korean, english = (
             re.sub(r'#.*|print\(".*?"', "", examples(page)[name]) for page in ("docs/ko.md", "README.md")
         )
