@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from datetime import datetime
 from typing import Final
 
-from tenure.cluster.net.tls import TlsSession
+from tenure.cluster.net.tls import TlsSession, new_context
 from tenure.runtime.env import entropy
 from tenure.runtime.errors import UsageError
 
@@ -62,7 +62,7 @@ class SelfSignedCertificate:
 
 
 def _context(protocol: ssl._SSLMethod) -> ssl.SSLContext:
-    context = ssl.SSLContext(protocol)
+    context = new_context(protocol)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE

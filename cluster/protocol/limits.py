@@ -41,6 +41,8 @@ HANDSHAKE_MAX_BYTES: Final = 12 << 10
 HANDSHAKE_TIMEOUT_S: Final = 5.0
 # The limit on data received during the TLS handshake, which consists mostly of certificate chains.
 TLS_HANDSHAKE_MAX_BYTES: Final = 32 << 10
+# The limit on TLS records before the other side has authenticated. An honest one needs about ten.
+TLS_HANDSHAKE_MAX_RECORDS: Final = 32
 # Buffer limits for all clients of a node combined. Output is unread replies; input is incomplete or queued requests.
 CLIENTS_OUTPUT_MAX_BYTES: Final = 64 << 20
 CLIENTS_INPUT_MAX_BYTES: Final = 48 << 20

@@ -128,8 +128,9 @@ def test_hello_sent_byte_by_byte_is_accepted() -> None:
         raw = Raw(node.address)
         await raw.secure()
         hello = frame(pack(["tenure", PROTOCOL_VERSION, "client", b"", "x", b"I" * 16, b"N" * 32, {}, 1]))
-        for number in range(len(hello)):
-            await raw.send(hello[number : number + 1])
+        assert raw.session is not None
+        for byte in raw.session.encrypt(hello):
+            await asyncio.to_thread(raw.socket.sendall, bytes([byte]))
         challenge = unpack(await raw.frame())
         assert challenge[0] == node.address
         raw.close()
