@@ -15,7 +15,10 @@ RETRYABLE = frozenset(
     (Status.WRONG_EPOCH, Status.NOT_LEADER, Status.OVERLOADED, Status.STALE_EPOCH, Status.CLOSING, Status.UNSURE)
 )
 
-_REFUSED_HINT = "check the addresses, the secret (secret= or --secret-file), the certificates and both sides' releases"
+_REFUSED_HINT = (
+    "check the addresses, the secret (TENURE_SECRET_FILE, secret= or --secret-file), the certificates and both sides' "
+    "releases"
+)
 # Specific hints for server limits where the default advice, to send fewer concurrent requests, would not help.
 _LIMIT_HINTS = {
     "SESSIONS_PER_CONNECTION_MAX": (

@@ -40,8 +40,8 @@ def check_exposure(listen: Iterable[Address], secrets: Secrets, tls: object | No
         if not address.is_loopback:
             raise UsageError(
                 f"{address} can be reached from other machines, but there is no secret, so anyone could connect",
-                "configure the same secret (--secret-file) on all nodes and clients, listen on a loopback address, "
-                "or accept the risk with --insecure",
+                "configure the same secret (TENURE_SECRET_FILE or --secret-file) on all nodes and clients, listen on a "
+                "loopback address, or accept the risk with TENURE_INSECURE=1 or --insecure",
             )
 
 

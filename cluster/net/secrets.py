@@ -22,6 +22,7 @@ SECRETS_FILE_MAX_BYTES: Final = 4 * SECRET_MAX_BYTES
 _FORMS: Final = f"pass a secret or a list of secrets, or a mapping whose keys are among {', '.join(ROLES)}"
 # Any line of a list admits its owner in every role, so it must not be a mistyped 'role: SECRET' or a PEM header.
 _NOT_A_BARE_SECRET: Final = re.compile("|".join([r"[\s:]", *ROLES]), re.IGNORECASE)
+_LOOKS_RANDOM: Final = re.compile(f"[A-Za-z0-9+=]{{{SECRET_MIN_BYTES}}}")
 
 
 class Secrets:
@@ -111,6 +112,9 @@ def read_secrets(path: str) -> Secrets:
     try:
         data = read_file(path, SECRETS_FILE_MAX_BYTES + 1)
     except OSError as error:
+        if _LOOKS_RANDOM.search(path) and not path.startswith("/") and "." not in path:
+            hint = "write the secret to a file, and pass that file's path"
+            raise UsageError("the path of the secret file looks like the secret itself", hint) from None
         raise UsageError(
             f"secret file {path!r}: {error.strerror}", "pass the path of a file that this user can read"
         ) from None

@@ -71,8 +71,8 @@ def test_too_few_members_are_reported() -> None:
 @pytest.mark.parametrize(
     ("last", "text"),
     [
-        ((b"new", b"old"), "every replica has the new peer secret"),
-        ((b"new",), "every replica has the new peer secret"),
+        ((b"new", b"old"), "every replica lists the same peer secret first"),
+        ((b"new",), "every replica lists the same peer secret first"),
         ((b"old",), "and spare:1 may not have the new one"),
         ((b"old", b"new"), "and spare:1 may not have the new one"),
         (None, "and spare:1 may not have the new one"),
@@ -84,6 +84,12 @@ def test_the_old_secret_can_go_once_every_replica_has_the_new_one(last: tuple[by
     state = GroupState(ADDRESSES, nodes, [], others=others, spares=["spare:1"])
     (finding,) = [finding for check in CHECKS for finding in check(state) if "secret" in finding.text]
     assert text in finding.text
+
+
+def test_node_that_refuses_the_command_is_not_reported_as_down() -> None:
+    state = GroupState(ADDRESSES, dict.fromkeys(ADDRESSES[1:], HEALTHY), [], refusals={ADDRESSES[0]: "role disabled"})
+    (finding,) = [finding for check in CHECKS for finding in check(state)]
+    assert (finding.severity, "refuses" in finding.text) == ("warning", True)
 
 
 def test_nearly_expired_lease_is_reported() -> None:

@@ -113,6 +113,13 @@ def test_a_secret_file_is_read_and_never_shown(tmp_path: Path) -> None:
         read_secrets(str(tmp_path / "none"))
 
 
+def test_secret_in_place_of_its_path_is_not_shown() -> None:
+    secret = bytes(range(32)).hex()
+    with pytest.raises(UsageError, match="looks like the secret itself") as caught:
+        read_secrets(secret)
+    assert secret not in str(caught.value)
+
+
 def test_oversized_secret_file_is_rejected_not_truncated(tmp_path: Path) -> None:
     path = tmp_path / "secret"
     last = b"\nadmin: " + b"a" * 32

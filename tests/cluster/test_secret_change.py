@@ -74,7 +74,7 @@ def test_two_rollouts_replace_the_secret_while_locks_are_taken(tmp_path: Path, f
         roll_out(replicas[:-1], NEW, OLD)
         assert f"and {addresses[-1]} may not have the new one" in doctor()
         roll_out(replicas[-1:], NEW, OLD)
-        assert "every replica has the new secret" in doctor()
+        assert "every replica lists the same secret first" in doctor()
         roll_out(replicas, NEW)
         assert "secret" not in doctor()
 

@@ -15,6 +15,7 @@ from tenure.cluster.platform.ports import Connection, Env, Hello, Welcome
 from tenure.cluster.platform.resolver import is_numeric
 from tenure.runtime.address import Address
 from tenure.runtime.errors import UsageError
+from tenure.runtime.logs import LogThrottle
 
 DIAL_TIMEOUT_S: Final = 2.0
 ENDPOINTS_MAX: Final = 64
@@ -67,13 +68,17 @@ class TcpConnector(Connector):
         self._secrets = secrets
         self._tls = tls
         self._timeout_s = min(timeout_s, DIAL_TIMEOUT_S)
+        self._throttle: LogThrottle | None = None
 
     async def open(
         self, env: Env, address: str, hello: Hello, server_name: str | None = None
     ) -> tuple[Connection, Welcome]:
         secrets = self._secrets.of_role(SECRET_ROLES[hello.role])
         target = Address.parse(address)
-        return await open_client(env, target, hello, secrets, self._timeout_s, self._tls, server_name=server_name)
+        self._throttle = self._throttle or LogThrottle(env.clock)
+        return await open_client(
+            env, target, hello, secrets, self._timeout_s, self._tls, server_name=server_name, throttle=self._throttle
+        )
 
 
 def parse_endpoints(endpoints: object) -> list[str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from dataclasses import replace
 
 import pytest
 
@@ -79,21 +80,25 @@ def test_role_without_secret_is_disabled(caplog: pytest.LogCaptureFixture) -> No
 
 @pytest.mark.shows("O30")
 def test_repeated_refusal_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
-    def levels() -> list[str]:
+    """The name makes no difference, because a stranger could otherwise use up the log's limit."""
+
+    def levels(module: str = "node_network") -> list[str]:
         refusals = [each for each in caplog.records if "handshake.refused" in each.getMessage()]
-        return [each.levelname for each in refusals if each.name == "tenure.cluster.net.node_network"]
+        return [each.levelname for each in refusals if each.name == f"tenure.cluster.net.{module}"]
 
     async def work(env: RealEnv) -> None:
         (node,) = await mesh(env, 1, secret=SECRETS)
-        for _ in range(3):
+        connector = TcpConnector([node.address], Secrets.of("a wrong guess at the secret"))
+        for name in "abc":
             with pytest.raises(AuthenticationError):
-                await open_client(env, Address.parse(node.address), ADMIN, [b"a wrong guess at the secret"], 8.0)
+                await connector.open(env, node.address, replace(ADMIN, node_id=name))
         await until(lambda: len(levels()) == 3, "the node has seen every attempt")
         await node.stop()
 
     with caplog.at_level(logging.DEBUG):
         run(work)
     assert levels() == ["WARNING", "DEBUG", "DEBUG"]
+    assert levels("connection") == ["WARNING"]
 
 
 def test_one_secret_serves_every_role() -> None:

@@ -142,7 +142,7 @@ def test_client_with_a_certificate_rejects_a_node_with_only_a_secret(credentials
         (node,) = await mesh(env, 1)
         with pytest.raises(AuthenticationError, match=r"certificate was rejected: self.signed") as caught:
             await opened(env, node, credentials["client"])
-        assert "if either side has a certificate" in caught.value.hint
+        assert "give certificates to all nodes and clients" in caught.value.hint
         await node.stop()
 
     run(work)

@@ -58,7 +58,10 @@ def new_secret(trial: Trial, random: Random) -> None:
     service.run(typed("docs/guide.md", "cat shop.secret; }"))
     service.roll_out_secrets()
     doctor = "kubectl exec statefulset/shop -- tenure doctor || true"
-    wait(lambda: "every replica has the new secret" in service.run(doctor), "`tenure doctor` confirms the new secret")
+    wait(
+        lambda: "every replica lists the same secret first" in service.run(doctor),
+        "`tenure doctor` confirms the new secret",
+    )
     service.run(typed("docs/guide.md", "head -n 1"))
     service.roll_out_secrets()
 
