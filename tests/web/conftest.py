@@ -27,6 +27,8 @@ def driver(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
         "--hide-scrollbars",
     ]
     flags += ["--disable-component-update", "--disable-sync", f"--user-data-dir={profile}"]
+    # Chromium would otherwise ignore changes of the URL after the first 200 within ten seconds.
+    flags.append("--disable-ipc-flooding-protection")
     if os.geteuid() == 0:
         flags.append("--no-sandbox")
     for flag in flags:

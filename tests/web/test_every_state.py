@@ -24,10 +24,26 @@ from tests.web.support_states import Page, Recorder, objects_in
 pytestmark = pytest.mark.shows("N19")
 
 PAGES_PER_CALL = 25
+STOP_POLLING = """
+    const modules = Promise.all([import("./page.kit.js"), import("./page.polling.js")]);
+    return modules.then(([{ app }, { pollIn, startPolling }]) => {
+      if (!app.overview) throw new Error("these are not the modules of the page");
+      startPolling(() => {});
+      pollIn(0);
+    });
+"""
+SHOW_PERIODS = """
+    return import("./page.history.js").then(({ periodsTable }) => {
+      document.querySelector("#main").replaceChildren(periodsTable(arguments[0], true));
+    });
+"""
 # Polls once for each recorded page and role, and returns what went wrong. An error response is no fault of the page.
 RENDER = r"""
     const [recorded, roles] = arguments;
     return (async () => {
+      const { poll } = await import("./page.js");
+      const { checkHealth } = await import("./page.header.js");
+      const { app } = await import("./page.kit.js");
       const faults = [];
       for (const [fragment, responses] of JSON.parse(recorded)) for (const role of roles) {
         responses.overview[1].role = role;
@@ -35,10 +51,12 @@ RENDER = r"""
           const [status, body] = responses[new URL(url).pathname.split("/").pop()];
           return { status, ok: status === 200, json: async () => body };
         };
-        await checkHealth.running;
+        // Let the health check of the previous poll finish, so that this poll starts its own.
+        await checkHealth().catch((error) => { if (!error.status) throw error; });
         app.place = null;
-        window.route = () => fragment.slice(2).split("/").map(decodeURIComponent);
-        await poll();
+        history.replaceState(null, "", fragment);
+        if (location.hash !== fragment) throw new Error(`the browser did not go to ${fragment}`);
+        await poll(() => true);
         const shown = document.body.cloneNode(true);
         for (const value of shown.querySelectorAll("code.value")) value.remove();
         const found = [
@@ -59,8 +77,11 @@ def dashboard(browser: Browser, tenure_fake: FakeCoordinator) -> Iterator[Browse
     """A browser that has loaded the dashboard and stopped polling."""
     with serving(tenure_fake) as url:
         browser.open(url, ADMIN)
+        # Load it again without credentials in the URL, with which `import()` would return new copies of the modules.
+        browser.driver.get("about:blank")
+        browser.driver.get(url)
         browser.sees("#main", "Nothing is running yet")
-        browser.run("turn += 1; clearTimeout(pollIn.timer); window.pollIn = () => {}")
+        browser.run(STOP_POLLING)
         yield browser
 
 
@@ -101,7 +122,7 @@ def test_time_until_a_lease_expired_is_not_shown_as_work(dashboard: Browser, end
         {"slot": 0, "token": 1, "node_id": "a", "since": "2026-01-01T00:00:00Z", "held_for": 30, "end": end},
     ]
     history[1] |= {"until": "2026-01-01T00:00:30Z", "over": True}
-    dashboard.run("document.querySelector('#main').replaceChildren(periodsTable(arguments[0], true))", history)
+    dashboard.run(SHOW_PERIODS, history)
     assert dashboard.text("#periods [data-key='1'] td:nth-child(4)") == led_for
     assert dashboard.text("#periods [data-key='2'] td:nth-child(5)") == gap
     dashboard.screenshot(f"periods-{end}")

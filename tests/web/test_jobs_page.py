@@ -201,11 +201,14 @@ def test_every_badge_of_a_job_fits_its_column(browser: Browser, own: tuple[tenur
         browser.sees("table.jobs", "No runs yet")
         browser.screenshot("new-job")
         too_wide = """
-            const cell = document.querySelector("table.jobs td:nth-child(2)");
-            return Object.values(BADGES).filter((each) => {
-              cell.replaceChildren(badge(each));
-              return cell.scrollWidth > cell.clientWidth;
-            }).map(([label]) => label);
+            const modules = Promise.all([import("./page.kit.js"), import("./page.states.js")]);
+            return modules.then(([{ badge }, { BADGES }]) => {
+              const cell = document.querySelector("table.jobs td:nth-child(2)");
+              return Object.values(BADGES).filter((each) => {
+                cell.replaceChildren(badge(each));
+                return cell.scrollWidth > cell.clientWidth;
+              }).map(([label]) => label);
+            });
         """
         assert browser.run(too_wide) == []
 

@@ -189,7 +189,8 @@ def test_only_an_admin_sees_arguments_and_results_and_only_as_text(browser: Brow
         browser.press(HOSTILE[0])
         browser.sees("#details", "Arguments", *values)
         assert browser.run("return document.querySelectorAll('body img, body script').length") == 0
-        assert browser.run("const body = get('details-body'); return body.scrollWidth <= body.clientWidth")
+        details = browser.driver.find_element("id", "details-body")
+        assert browser.run("return arguments[0].scrollWidth <= arguments[0].clientWidth", details)
         browser.screenshot(f"hostile-{user[0]}")
     assert "alert(2)" not in browser.driver.page_source
 
@@ -209,11 +210,11 @@ def test_failed_run_of_one_night_is_found_and_cancelled(browser: Browser, site: 
     browser.sees("#run-pages", "Page 1")
     browser.press("Next")
     browser.sees("#run-pages", "Page 2")
-    assert browser.run("return get('found-runs').children.length") == 10
+    assert browser.run("return document.getElementById('found-runs').children.length") == 10
     browser.type("/")
     browser.type("tue")
     browser.press("Failed")
-    eventually(lambda: browser.run("return get('found-runs')?.children.length") == 1, 60)
+    eventually(lambda: browser.run("return document.getElementById('found-runs')?.children.length") == 1, 60)
     browser.screenshots("find")
     browser.press("tuesday:7")
     browser.press("Cancel run")

@@ -1,16 +1,28 @@
-"use strict";
 // The page of the Raft group or the store.
-const STORES = {
-  local: "This process",
-  postgresql: "PostgreSQL",
-  mysql: "MySQL",
-  sqlite: "SQLite",
-  mongodb: "MongoDB",
-  dynamodb: "DynamoDB",
-  zookeeper: "ZooKeeper",
-  etcd: "etcd",
-  raft: "Raft group",
-};
+import { incidentButton } from "./page.incident.js";
+import {
+  app,
+  badge,
+  button,
+  callApi,
+  confirmThen,
+  duration,
+  facts,
+  given,
+  h,
+  headline,
+  icon,
+  link,
+  number,
+  plural,
+  relative,
+  rowsOf,
+  seconds,
+  table,
+} from "./page.kit.js";
+import { problemList } from "./page.problems.js";
+import { badgeFor, storeName } from "./page.states.js";
+
 const FEATURES = { fair_queue: "Waiting in a fair queue", fence_in_transaction: "Fencing in your own transaction" };
 const ROLES = {
   leader: ["Leader", "busy", "play"],
@@ -21,21 +33,20 @@ const ROLES = {
   spare: ["Spare", "calm", "check"],
 };
 
-const storeName = ({ store }) => STORES[store] ?? store[0].toUpperCase() + store.slice(1);
 const votes = (member) => !["spare", "joining", "leaving"].includes(member.role);
 // A frozen voter keeps its connection, but the health check reports it.
 const responds = (member) =>
   member.connected &&
   !app.health?.problems.some(({ kind, subject }) => kind === "voter_missing" && subject === member.node_id);
-const reachableVoters = () =>
+export const reachableVoters = () =>
   `${app.overview.members.filter((member) => votes(member) && responds(member)).length} of ${
     app.overview.members.filter(votes).length
   }`;
 // Leaders are named after their hosts, so members are too, if the Raft leader knows the name.
-const hostOf = (address) => app.overview.members.find((member) => member.node_id === address)?.host;
+export const hostOf = (address) => app.overview.members.find((member) => member.node_id === address)?.host;
 const memberName = (address) => (hostOf(address) ? `${hostOf(address)} (${address})` : address);
 const byHost = (one, other) => (one.host ?? "").localeCompare(other.host ?? "", "en", { numeric: true });
-const countdown = () => `Leases are granted again in ${duration(Math.ceil(app.overview.grants_in))}.`;
+export const countdown = () => `Leases are granted again in ${duration(Math.ceil(app.overview.grants_in))}.`;
 
 function transfer(to) {
   confirmThen({
@@ -47,7 +58,7 @@ function transfer(to) {
   ));
 }
 
-function backendTitle() {
+export function backendTitle() {
   const { can, status, outage, grants_in: grantsIn } = app.overview;
   if (can.store === "local") return "Only this process";
   const name = can.raft_group ? "The Raft group" : storeName(app.overview);
@@ -76,7 +87,7 @@ function groupFacts() {
   ]);
 }
 
-function groupSummary() {
+export function groupSummary() {
   return app.overview.status?.members.length > 1 &&
     h(
       "section",
@@ -185,7 +196,7 @@ function groupSections() {
   ];
 }
 
-async function storeTab() {
+export async function storeTab() {
   const { status, promises, can, outage, grants_in: grantsIn } = app.overview;
   // This page must not wait for the health check, which also reads the jobs.
   const problems = app.health?.problems.filter((each) => each.area === "backend") ?? [];

@@ -1,5 +1,23 @@
-"use strict";
 // The search for runs. It reads from the backend, so it is loaded on request instead of being polled.
+import {
+  app,
+  badge,
+  button,
+  callApi,
+  duration,
+  empty,
+  get,
+  h,
+  link,
+  plural,
+  relative,
+  rowsOf,
+  searchField,
+  table,
+} from "./page.kit.js";
+import { pollIn } from "./page.polling.js";
+import { badgeFor, took } from "./page.states.js";
+
 const RUN_FILTERS = {
   "": "All",
   in_doubt: "In doubt",
@@ -16,7 +34,7 @@ const finder = { state: "", filters: null, pages: [""], query: null, answer: nul
 
 // A link to the children of a run also gives a state, the start of their ids, and the parent's job and id.
 async function findRuns(name, state, prefix, parentJob, parent) {
-  const isNew = app.place !== route().join("/");
+  const isNew = app.place !== app.route.join("/");
   if (isNew) finder.state = state;
   const filters = String(
     new URLSearchParams({
@@ -68,7 +86,7 @@ function matchesNote({ runs, next, complete, counts }) {
   return total > 0 && h("p.note", { id: "matches" }, `${plural(total, "run")} found${shown}.`);
 }
 
-async function runsTab(name = "", state = "", prefix = "", parentJob = "", parent = "") {
+export async function runsTab(name = "", state = "", prefix = "", parentJob = "", parent = "") {
   const answer = await findRuns(name, state, prefix, parentJob, parent);
   const { runs, next } = answer;
   const change = (work) => () => {

@@ -1,5 +1,7 @@
-"use strict";
 // The history of a lease name, as a timeline and as a table. A history lists its periods newest first.
+import { app, badge, date, duration, given, h, plural, relative, rowsOf, seconds, table } from "./page.kit.js";
+import { BADGES } from "./page.states.js";
+
 const LANES_MAX = 8;
 const PERIODS_LISTED = 10;
 const TICKS = [0, 1 / 3, 2 / 3];
@@ -12,7 +14,7 @@ const DAY_AND_CLOCK = new Intl.DateTimeFormat(undefined, {
   hourCycle: "h23",
 });
 
-function periodBadge({ end, reason }) {
+export function periodBadge({ end, reason }) {
   if (reason === "failed") return BADGES.failed;
   return {
     "": ["Held", "busy", "play"],
@@ -46,7 +48,7 @@ function gaps(periods, end) {
 }
 
 // Draw one lane per holder. If the name should always have a holder (`continuous`), a further lane shows the gaps.
-function timeline(history, continuous, toNow) {
+export function timeline(history, continuous, toNow) {
   const known = history.filter((period) => given(endedAt(period)));
   if (!known.length) return null;
   const begin = Math.min(...known.map((period) => beganAt(period) ?? endedAt(period)));
@@ -106,7 +108,7 @@ function timeline(history, continuous, toNow) {
   );
 }
 
-function periodsTable(history, continuous) {
+export function periodsTable(history, continuous) {
   const slots = history.some((period) => period.slot > 0);
   const rows = rowsOf("tr", history.slice(0, PERIODS_LISTED), (period, place) => {
     const before = history.slice(place + 1).find((each) => each.slot === period.slot);

@@ -1,61 +1,14 @@
-"use strict";
-// The home page, and the lists of problems. The server's health check finds the problems and provides their messages.
+// The home page.
+import { backendTitle, groupSummary, reachableVoters } from "./page.backend.js";
+import { electionsSummary, electionsTable } from "./page.elections.js";
+import { checkHealth } from "./page.header.js";
+import { jobsSummary, jobsTable } from "./page.jobs.js";
+import { app, callApi, empty, h, headline, link, number, plural, relative } from "./page.kit.js";
+import { leasesTable } from "./page.leases.js";
+import { problemList } from "./page.problems.js";
+import { problemBadge } from "./page.states.js";
+
 const HOME_ROWS = 8;
-const PROBLEMS_AT_FIRST = 5;
-const PROBLEM_LABELS = {
-  storage_nearly_full: "Nearly full",
-  certificate_expiring: "Certificate",
-  certificate_unusable: "Certificate",
-  dead: "No process",
-  leaderless: "No leader",
-};
-const home = { allProblems: false };
-
-function problemBadge(area, kind) {
-  if (area === "job") return badgeFor(kind);
-  return [PROBLEM_LABELS[kind] ?? kind[0].toUpperCase() + kind.slice(1).replaceAll("_", " "), "bad", "alert"];
-}
-
-// `named` is false on the page of the problem's subject, where a link to that page would be pointless.
-function problemLine(problem, named) {
-  const { area, subject, kind, since, message } = problem;
-  const href = area === "backend" ? link("store") : link(`${area}s`, subject);
-  return h(
-    `li.${problemBadge(area, kind)[1]}`,
-    { "data-key": `${area} ${subject} ${kind}` },
-    badge(problemBadge(area, kind)),
-    h(
-      "div",
-      h(
-        "p",
-        named && h("a.name", { href }, area === "backend" ? storeName(app.overview) : subject),
-        " ",
-        h("span", message),
-      ),
-      app.now - since > OLD_S && h("small", "Started ", relative(since)),
-    ),
-    h("div.actions", problem.job && jobProblemActions(problem, named), kind === "incident" && incidentButton("Answer")),
-  );
-}
-
-function problemList(problems, named, found = problems.length) {
-  const shown = home.allProblems || !named ? problems : problems.slice(0, PROBLEMS_AT_FIRST);
-  const showAll = () => {
-    home.allProblems = true;
-    pollIn(0);
-  };
-  return problems.length > 0 &&
-    h(
-      "ul.card.problems",
-      { id: "problems", "aria-label": "Problems" },
-      rowsOf("li", shown, (each) => problemLine(each, named)),
-      shown.length < problems.length ? h("li.more", button("Show more", showAll, "plain")) : problems.length < found &&
-        h(
-          "li.more.soft",
-          `There are ${number(found - problems.length)} more. Use the “Problems” filter of a list to find them.`,
-        ),
-    );
-}
 
 // `answer` is an Error if this part cannot be read. That is only worth a line if the problems do not explain it.
 function homeSection(tab, title, answer, describe) {
@@ -77,7 +30,7 @@ function homeSection(tab, title, answer, describe) {
     );
 }
 
-async function homeTab() {
+export async function homeTab() {
   const lists = ["api/elections", "api/jobs", "api/leases?show=plain"].map((path) =>
     callApi(path).catch((error) => error)
   );

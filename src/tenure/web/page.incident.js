@@ -1,12 +1,13 @@
-"use strict";
 // The dialog in which an admin answers the store's incident, or declares one that tenure could not detect.
+import { app, button, callApi, confirmThen, get, h, notify } from "./page.kit.js";
+
 const ANSWERS = {
   nothing_lost: "Nothing was lost, as in a planned switchover or an upgrade.",
   restored: "A failover or restore may have lost writes.",
   copy: "This is a copy.",
 };
 
-const incidentButton = (label, kind) =>
+export const incidentButton = (label, kind) =>
   app.admin && button(label, () => askAboutIncident().catch((error) => notify(error.message)), kind);
 
 async function askAboutIncident() {

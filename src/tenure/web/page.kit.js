@@ -1,12 +1,26 @@
-"use strict";
 // Helpers shared by all tabs. Strings from the server are untrusted, so they are inserted as text, never as HTML.
-const get = (id) => document.getElementById(id);
+import { pollIn } from "./page.polling.js";
+
+/** @returns {any} The caller knows which kind of element has this id. */
+export const get = (id) => document.getElementById(id);
 const SVG_TAGS = new Set(["svg", "path", "rect", "circle", "title"]);
 const HANDLERS = ["onclick", "oninput", "onkeydown"];
-const app = { admin: false, now: 0, overview: null, health: null, readAt: null };
+export const app = {
+  admin: false,
+  now: 0,
+  overview: null,
+  health: null,
+  readAt: null,
+  // The parts of the URL fragment when the latest poll began.
+  route: [""],
+  // The page that is shown, whether it describes an outage itself, and the error of the latest poll.
+  place: null,
+  live: false,
+  failed: null,
+};
 
 // Create an element, as in h("p.soft", { title: "…" }, "text", child). Skips false, null and undefined children.
-function h(selector, ...children) {
+export function h(selector, ...children) {
   const [tag, ...classes] = selector.split(".");
   const made = SVG_TAGS.has(tag)
     ? document.createElementNS("http://www.w3.org/2000/svg", tag)
@@ -21,13 +35,13 @@ function h(selector, ...children) {
   return made;
 }
 
-function given(value) {
+export function given(value) {
   return value !== false && value !== null && value !== undefined;
 }
 
 // Update the children of `parent` to match `wanted`. Existing nodes are reused, which preserves the focus, the
 // selection and the scroll position.
-function show(parent, wanted) {
+export function show(parent, wanted) {
   const key = (node) => `${node.nodeName} ${node.dataset?.key ?? node.id ?? ""}`;
   const spare = new Map();
   for (const node of parent.childNodes) {
@@ -65,7 +79,7 @@ const ICONS = {
   dash: "M5.4 8h5.2",
 };
 
-function icon(name) {
+export function icon(name) {
   return h(
     "svg.icon",
     { viewBox: "0 0 16 16", "aria-hidden": "true" },
@@ -75,23 +89,24 @@ function icon(name) {
 }
 
 // For accessibility, a badge always has an icon and a label in addition to its color.
-const badge = ([label, tone, sign]) => h(`span.badge.${tone}`, icon(sign), label);
-const button = (label, work, kind) =>
+/** @param {string[]} parts */
+export const badge = ([label, tone, sign]) => h(`span.badge.${tone}`, icon(sign), label);
+export const button = (label, work, kind) =>
   h(kind ? `button.${kind}` : "button", { onclick: work, "data-key": label }, label);
-const empty = (title, ...text) => h("div.empty", h("strong", title), h("p", text));
-const number = (count) => count.toLocaleString("en");
-const plural = (count, one, many = `${one}s`) => `${number(count)} ${count === 1 ? one : many}`;
-const sentence = (text) => `${text[0].toUpperCase()}${text.slice(1)}.`;
-const link = (...parts) =>
+export const empty = (title, ...text) => h("div.empty", h("strong", title), h("p", text));
+export const number = (count) => count.toLocaleString("en");
+export const plural = (count, one, many = `${one}s`) => `${number(count)} ${count === 1 ? one : many}`;
+export const sentence = (text) => `${text[0].toUpperCase()}${text.slice(1)}.`;
+export const link = (...parts) =>
   `#/${parts.map((part) => encodeURIComponent(String(part).toWellFormed?.() ?? part)).join("/")}`;
-const facts = (pairs) =>
+export const facts = (pairs) =>
   h(
     "dl.facts",
     pairs.filter(([, value]) => given(value)).map(([name, value]) => h("div", h("dt", name), h("dd", value))),
   );
 
 // A headline is only green if the health check has found nothing, on this page or any other.
-function headline(tone, sign, title, text, ...more) {
+export function headline(tone, sign, title, text, ...more) {
   return h(
     `div.headline.${tone === "good" && app.health?.found !== 0 ? "calm" : tone}`,
     { id: "headline" },
@@ -102,7 +117,7 @@ function headline(tone, sign, title, text, ...more) {
 }
 
 // Return what `render` returns. If it fails, return a `tag` element with the error, so that the rest of the page works.
-function contained(tag, label, render) {
+export function contained(tag, label, render) {
   try {
     return render();
   } catch (error) {
@@ -114,10 +129,10 @@ function contained(tag, label, render) {
 }
 
 // Like `entries.map(render)`, where `render` returns a `tag` element, but an error only affects its own row.
-const rowsOf = (tag, entries, render) =>
+export const rowsOf = (tag, entries, render) =>
   entries.map((entry, place) => contained(tag, entry?.name ?? entry?.subject ?? entry?.id, () => render(entry, place)));
 
-function table(id, columns, rows) {
+export function table(id, columns, rows) {
   for (const row of rows) if (row.matches(".broken")) row.firstChild.colSpan = columns.length;
   return h(
     `table.${id}`,
@@ -126,7 +141,7 @@ function table(id, columns, rows) {
   );
 }
 
-function searchField(id, label, onEnter) {
+export function searchField(id, label, onEnter) {
   const onkeydown = (event) => {
     if (event.key === "Enter") onEnter?.(event.target.value.trim());
   };
@@ -141,7 +156,7 @@ function searchField(id, label, onEnter) {
   return h("input", { ...attributes, oninput: () => pollIn(150), onkeydown });
 }
 
-function filterButtons(labels, chosen, counts, choose) {
+export function filterButtons(labels, chosen, counts, choose) {
   return h(
     "div.filters",
     { role: "group", "aria-label": "Show" },
@@ -156,9 +171,9 @@ function filterButtons(labels, chosen, counts, choose) {
   );
 }
 
-const seconds = (text) => (text ? Date.parse(text) / 1000 : null);
+export const seconds = (text) => (text ? Date.parse(text) / 1000 : null);
 
-function duration(seconds) {
+export function duration(seconds) {
   if (!given(seconds)) return "–";
   const s = Math.max(0, seconds);
   const two = (large, unit, small, smallUnit) =>
@@ -172,19 +187,19 @@ function duration(seconds) {
 }
 
 const DATES = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "medium", hourCycle: "h23" });
-const date = (
+export const date = (
   at,
 ) => (Number.isFinite(new Date(at * 1000).getTime()) && given(at) ? DATES.format(at * 1000) : "unknown");
 
 // Format a time relative to the server's clock, as in "5 min ago" or "in 2 h".
-function relative(at) {
+export function relative(at) {
   if (!given(at)) return "–";
   const away = Math.abs(at - app.now);
   const span = duration(away < 60 ? Math.round(away) : away - (away % 60));
   return h("time", { title: date(at) }, away < 1 ? "now" : at < app.now ? `${span} ago` : `in ${span}`);
 }
 
-async function callApi(path, body) {
+export async function callApi(path, body) {
   const csrf = app.overview?.csrf ? Object.fromEntries([app.overview.csrf]) : {};
   const options = body &&
     {
@@ -217,25 +232,27 @@ async function callApi(path, body) {
 }
 
 // Handles an error of `callApi`: a 404 becomes undefined.
-function unlessMissing(error) {
+export function unlessMissing(error) {
   if (error.status !== 404) throw error;
 }
 
-function notify(text) {
+let newsTimer = null;
+
+export function notify(text) {
   // Close and reopen the popover, so that it appears above any open dialog.
   get("news").togglePopover?.(false);
   get("news").textContent = text;
   get("news").togglePopover?.(true);
-  clearTimeout(notify.timer);
-  notify.timer = setTimeout(() => {
+  clearTimeout(newsTimer);
+  newsTimer = setTimeout(() => {
     get("news").textContent = "";
   }, 6000);
 }
 
-const checkbox = (id, text) => h("label.option", h("input", { id, type: "checkbox" }), text);
+export const checkbox = (id, text) => h("label.option", h("input", { id, type: "checkbox" }), text);
 
 // Ask the admin for confirmation, then call `work`, which returns the notification to show.
-function confirmThen({ title, message, confirmLabel, danger, more }, work) {
+export function confirmThen({ title, message, confirmLabel, danger = false, more = null }, work) {
   const dialog = get("confirm");
   get("confirm-title").textContent = title;
   get("confirm-text").textContent = message;

@@ -1,5 +1,26 @@
-"use strict";
 // The lease list and the lease details.
+import { candidatesTable } from "./page.elections.js";
+import { periodBadge, timeline } from "./page.history.js";
+import {
+  app,
+  badge,
+  button,
+  callApi,
+  checkbox,
+  confirmThen,
+  date,
+  duration,
+  empty,
+  get,
+  h,
+  link,
+  number,
+  plural,
+  rowsOf,
+  searchField,
+  seconds,
+  table,
+} from "./page.kit.js";
 
 function revoke(name, leader) {
   const message = `${leader.node_id} will be notified to stop. The lease becomes free once it has stopped, within ${
@@ -107,10 +128,10 @@ function leaseRow(lease) {
   );
 }
 
-const leasesTable = (leases) =>
+export const leasesTable = (leases) =>
   table("leases", ["Name", "Holder", "Held for", "Expires in", "Version", "Token"], rowsOf("tr", leases, leaseRow));
 
-async function leasesTab(name) {
+export async function leasesTab(name) {
   const { total, holders, found, leases } = await callApi(
     `api/leases?search=${encodeURIComponent(get("search")?.value ?? "")}`,
   );

@@ -1,12 +1,34 @@
-"use strict";
 // Bulk commands for runs, and the list of a job's failures.
+import { CANCEL_MESSAGE, newKeyOption, resultField, resultGiven, RETRY_MESSAGE } from "./page.commands.js";
+import {
+  app,
+  badge,
+  button,
+  callApi,
+  confirmThen,
+  contained,
+  date,
+  empty,
+  get,
+  given,
+  h,
+  link,
+  notify,
+  number,
+  plural,
+  searchField,
+  table,
+} from "./page.kit.js";
+import { pollIn } from "./page.polling.js";
+import { badgeFor } from "./page.states.js";
+
 const BATCH = 50;
 const ERRORS_SHOWN = 100;
 const DAYS = new Intl.DateTimeFormat(undefined, { dateStyle: "full" });
 const bulk = { name: null, errors: [] };
 const failureList = { query: null, answer: null };
 
-const traceback = (frames, error) =>
+export const traceback = (frames, error) =>
   h("code.traceback", frames && `Traceback (most recent call last):\n${frames}`, error && h("b", error));
 
 // Send the command in batches. Stop at the first failed request, because the next would probably fail too.
@@ -108,7 +130,7 @@ function retryAll(filter) {
     : bulkButton("Retry all", filter, "retried", retry, body);
 }
 
-function bulkSection({ name, counts, doubts, incident_doubts: lost, unread }) {
+export function bulkSection({ name, counts, doubts, incident_doubts: lost, unread }) {
   const groups = [
     [{ name, state: "in_doubt", incident: true }, lost, doubtActions],
     ...doubts.map(([step, count]) => [{ name, state: "in_doubt", step }, count, doubtActions]),
@@ -133,7 +155,7 @@ function bulkSection({ name, counts, doubts, incident_doubts: lost, unread }) {
     h("ul.card.points", { id: "bulk", "aria-label": "Bulk commands" }, rows);
 }
 
-function bulkErrorsSection({ name }) {
+export function bulkErrorsSection({ name }) {
   const rows = bulk.errors.slice(0, ERRORS_SHOWN).map(({ id, error }) =>
     h("tr", { "data-key": id }, h("td", h("a.name", { href: link("jobs", name, id) }, id)), h("td", error))
   );
@@ -176,12 +198,12 @@ function failureRow(name, group) {
 }
 
 // The server reads thousands of runs for this list, so it is loaded on request instead of being polled.
-async function failuresTab(name = "") {
+export async function failuresTab(name = "") {
   const query = String(
     new URLSearchParams({
       name,
       search: get("failure-search")?.value ?? "",
-      utc_offset: -new Date().getTimezoneOffset(),
+      utc_offset: String(-new Date().getTimezoneOffset()),
     }),
   );
   if (failureList.query !== query || app.place !== `failures/${name}`) {
