@@ -66,6 +66,14 @@ def test_wheel_contains_packages_stubs_and_compiled_modules(built: Built) -> Non
             assert f"{prefix}/{path.relative_to(top).as_posix()}" in names
 
 
+def test_wheel_and_sdist_contain_the_dashboard(built: Built) -> None:
+    directory = ROOT / "src" / "tenure" / "web"
+    names = {f"tenure/web/{path.name}" for path in directory.iterdir() if path.suffix in (".html", ".css", ".js")}
+    assert "tenure/web/page.js" in names
+    assert names <= built.wheel_names()
+    assert {f"src/{name}" for name in names} <= built.sdist_names()
+
+
 def test_wheel_contains_nothing_else(built: Built) -> None:
     suffix = str(sysconfig.get_config_var("EXT_SUFFIX"))
     strays = {
@@ -88,6 +96,7 @@ def test_sdist_contains_sources_and_no_generated_files(built: Built) -> None:
         "SECURITY.md",
         "LICENSE",
         "tox.ini",
+        "deno.json",
         "docs/protocol.md",
         "tests/support/__init__.py",
         "setup.py",
