@@ -100,6 +100,33 @@ def test_last_nights_failures_are_two_clicks_away(browser: Browser, postgresql_s
     browser.screenshot("parent")
 
 
+def test_parent_is_not_shown_as_ok_while_a_submitted_run_needs_attention(browser: Browser, site: Site) -> None:
+    coordinator, url = site
+
+    @tenure.job(coordinator, "bill", max_attempts=1)
+    def bill(run: Run) -> None:
+        if run.id.endswith("doubtful"):
+            run.step("pay", lambda key: 1 / 0)
+        raise tenure.NonRetryableError("no such customer")
+
+    @tenure.job(coordinator, "billing", cron="0 2 1 1 *")
+    def billing(run: Run) -> None:
+        bill.submit_many([(f"{run.id}:failing",), (f"{run.id}:doubtful",)])
+
+    with billing, bill:
+        coordinator.jobs.run_now("billing")
+        browser.open(url + "#/jobs/billing", VIEWER)
+        browser.sees("#children", "1 failed", "1 in doubt")
+        browser.sees("#job-title h1", "Submitted runs failed")
+        assert "OK" not in browser.text("#job-title h1")
+        browser.screenshots("failed-children")
+        (night,) = coordinator.jobs.find("billing").runs
+        coordinator.jobs.cancel("bill", f"{night.id}:failing")
+        browser.sees("#job-title h1", "Submitted runs in doubt")
+        coordinator.jobs.cancel("bill", f"{night.id}:doubtful")
+        browser.sees("#job-title h1", "billing OK")
+
+
 def test_traceback_of_a_retried_step_may_come_from_a_later_attempt(browser: Browser, site: Site) -> None:
     coordinator, url = site
     job = tenure.job(coordinator, "charge", max_attempts=2)(

@@ -345,6 +345,19 @@ function childrenList(name, id) {
   return rows.length > 0 && h("ul.children", rows);
 }
 
+// A job is OK once its own runs succeed, but a green badge would hide the failures of the runs that they submit.
+function titleBadge({ name, status, latest }) {
+  if (status !== "ok" || !latest) return badge(badgeFor(status));
+  const { children } = childrenOf(name, latest);
+  for (const state of ["failed", "in_doubt"]) {
+    if (children.some(({ counts }) => counts[state] > 0)) {
+      const [label, ...looks] = BADGES[state];
+      return badge([`Submitted runs ${label.toLowerCase()}`, ...looks]);
+    }
+  }
+  return badge(BADGES.ok);
+}
+
 function childrenSection({ name, latest }) {
   const list = latest && childrenList(name, latest);
   return list &&
@@ -560,7 +573,7 @@ export async function jobTab(name, id) {
     h(
       "div.bar.title",
       { id: "job-title" },
-      h("div", h("h1", job.name, badge(badgeFor(job.status))), h("p.soft", { title: job.written }, job.times)),
+      h("div", h("h1", job.name, titleBadge(job)), h("p.soft", { title: job.written }, job.times)),
       h(
         "div.actions",
         ["job", "schedule"].includes(job.kind) && h("a.button", { href: link("runs", name) }, "Find a run"),
