@@ -351,6 +351,12 @@ def test_empty_slot_is_shown_with_its_last_success(
     browser.sees(row("outbox"), "Led", "last success")
     browser.sees(row("poller"), "Overdue", "a slot has no success")
     browser.screenshots("last-success")
+    fits = """
+        const note = document.querySelector(arguments[0]);
+        note.querySelector("time").textContent = "9 h 59 min ago";
+        return note.scrollWidth <= note.clientWidth;
+    """
+    assert browser.run(fits, f"{row('outbox')} td:nth-child(2) small"), "the time of the last success is cut off"
     browser.press("poller")
     browser.sees("main", "has never succeeded in slot 1", "Start more processes")
     browser.sees("#leaders", "1 of 2", "Slot 0", "last success", "Nobody Slot 1 · no success yet")
