@@ -52,7 +52,9 @@ def latch(stack: ExitStack, coordinator: tenure.Coordinator, name: str, **kwargs
 
 
 def leader(stack: ExitStack, coordinator: tenure.Coordinator, name: str, **kwargs: Any) -> LeaderService:
-    service = tenure.leader(coordinator, name, **kwargs)(lambda stop: stop.wait())
+    """Start a leader whose function returns at once if it has a ``pause``, and otherwise runs until it is stopped."""
+    decorate = tenure.leader(coordinator, name, **kwargs)
+    service = decorate(lambda: None) if "pause" in kwargs else decorate(lambda stop: stop.wait())
     stack.callback(service.close)
     service.start()
     return service
@@ -155,7 +157,7 @@ def test_the_pages_show_who_leads_and_why_and_who_votes(
     webs = [fleet.running[address] for address in addresses]
     consumers = []
     for rank, web in enumerate(webs):
-        consumers.append(leader(stack, web, "order-consumer", strategy=RankedStrategy(), rank=rank))
+        consumers.append(leader(stack, web, "order-consumer", pause=1, strategy=RankedStrategy(), rank=rank))
         indexer = latch(stack, web, "search-indexer", max_leaders=2)
         eventually(lambda: consumers[0].is_leader, WITHIN_S)
         assert rank > 1 or indexer.wait(WITHIN_S)
@@ -176,6 +178,7 @@ def test_the_pages_show_who_leads_and_why_and_who_votes(
     browser.sees("#candidates", "web-2 Leading 1", "web-4 Waiting 2")
     browser.sees("#periods", "web-2 Held", "web-1 Released")
     assert browser.text("#timeline").startswith("web-1 web-2 No leader")
+    browser.sees("#election-title", "last success")
     browser.screenshots("election")
 
     browser.press("Raft group")
@@ -197,6 +200,7 @@ def test_the_pages_show_who_leads_and_why_and_who_votes(
     browser.sees("#headline.bad", "1 problem needs attention", "3 elections · 1 lease")
     browser.sees(row("price-feed"), "Failing", "ConnectionError: feed.example", "3 in a row")
     assert browser.text("#leases").startswith("catalog-import web-1")
+    browser.sees(row("order-consumer"), "last success")
     browser.screenshots("elections")
 
 
