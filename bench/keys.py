@@ -46,8 +46,10 @@ class Tally:
         self._file = file
         self._leases: dict[str, Any] = {}
         self._lost: list[str] = []
+        self._calls = 0
 
     def served(self, key: str) -> None:
+        self._calls += 1
         lease = tenure.current_lease()
         if lease is not None and self._leases.get(key) is not lease:
             self._leases[key] = lease
@@ -60,6 +62,7 @@ class Tally:
             threads = max(threads, threading.active_count())
             counts = {
                 "keys": sum(lease.remaining() > 0 for lease in self._leases.copy().values()),
+                "calls": self._calls,
                 "threads": threads,
                 "lost": len(self._lost),
                 "MiB": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss >> 10,
@@ -108,6 +111,13 @@ def seconds_until_shared(files: list[Path], keys: int) -> float:
     return time.monotonic() - began
 
 
+def call_rate(before: list[dict[str, Any]], after: list[dict[str, Any]]) -> str:
+    calls, cpu_s = (
+        sum(each[name] for each in after) - sum(each[name] for each in before) for name in ("calls", "CPU s")
+    )
+    return f"At rest, the processes made {calls:,} calls, or {calls / max(cpu_s, 0.1):,.0f} per second of CPU time"
+
+
 def report_of_excess(address: str) -> str:
     deadline = time.monotonic() + PATIENCE_S
     with tenure.connect(address) as observer:
@@ -128,7 +138,9 @@ def run(options: argparse.Namespace) -> bool:
             stack.enter_context(process)
             stack.callback(process.kill)
         start_s = seconds_until_shared(files, options.keys)
+        before = read(files)
         time.sleep(2 * RENEWED_LEASE_S)
+        print_line(call_rate(before, read(files)))
         if options.keys > REPLICAS * MAX_KEYS:
             print_line(report_of_excess(address))
         process.kill()
