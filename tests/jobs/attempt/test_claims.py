@@ -14,7 +14,7 @@ import tenure
 from tenure.core.backend import Write
 from tenure.errors import VersionConflictError
 from tenure.jobs import Run
-from tenure.jobs.attempt.claim import Claim, ClaimState
+from tenure.jobs.attempt.claim import Claim, ClaimStage
 from tenure.jobs.storage import JobStorage, access
 from tenure.jobs.storage.access import BackendAccess
 from tenure.jobs.worker import dispatcher
@@ -230,7 +230,7 @@ def test_clearing_an_earlier_claim_leaves_the_next_attempt_alone(
     def job(run: Run) -> None:
         if len(claims) == 1:
             raise ConnectionError
-        claims[0].state = ClaimState.STARTED
+        claims[0].stage = ClaimStage.STARTED
         rescuer.ended(claims[0])
         without_loop(rescuer._clear_all())
         owners.append(stored(tenure_fake).owner)

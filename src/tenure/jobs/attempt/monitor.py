@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from tenure.jobs.attempt import hanging
 from tenure.jobs.attempt.calls import error_handler
-from tenure.jobs.attempt.claim import Claim, ClaimLost, ClaimState, EndAttempt, discard
+from tenure.jobs.attempt.claim import Claim, ClaimLost, ClaimStage, EndAttempt, discard
 from tenure.jobs.attempt.invocation import Body, Invocation
 from tenure.jobs.attempt.runners import UNWIND_S, Runner, UserCall
 from tenure.jobs.model import states
@@ -296,7 +296,7 @@ class CallMonitor:
         if claim.writes != self._writes or not self.runner.can_abandon:
             self._writes = claim.writes
             self._checked_at = now
-        if claim.state is not ClaimState.SETTLED and (claim.needs_check or now - self._checked_at >= interval_s):
+        if claim.stage is not ClaimStage.SETTLED and (claim.needs_check or now - self._checked_at >= interval_s):
             self._checked_at = now
             claim.needs_check = False
             with contextlib.suppress(CoordinationError):

@@ -7,7 +7,7 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-from tenure.jobs.attempt.claim import Claim, ClaimState, Worker
+from tenure.jobs.attempt.claim import Claim, ClaimStage, Worker
 from tenure.jobs.attempt.rescue import rescue_all
 from tenure.jobs.model import states
 from tenure.jobs.worker.chores import Chores
@@ -70,7 +70,7 @@ class Rescuer:
         return math.inf if await rescue_all(self._storage, worker) else AGAIN_S
 
     def ended(self, claim: Claim) -> None:
-        if claim.state is not ClaimState.SETTLED:
+        if claim.stage is not ClaimStage.SETTLED:
             self._unsettled[claim] = self._storage.monotonic() + IN_FLIGHT_S
             self._clearer.request()
 
@@ -88,7 +88,7 @@ class Rescuer:
             if claim.worker.is_executing(claim.key):
                 return False
             with contextlib.suppress(VersionConflictError):
-                if run.owner == claim.owner and run.execution.ahead and claim.state is ClaimState.CLAIMED:
+                if run.owner == claim.owner and run.execution.ahead and claim.stage is ClaimStage.CLAIMED:
                     states.never_started(run)
                     await self._storage.apply(run, states.handed_back(run))
                 elif run.owner == claim.owner:
