@@ -78,6 +78,8 @@ def test_cluster_of_three_survives_the_loss_of_its_leader(tmp_path: Path) -> Non
     with running_together(members):
         settings = {"electionTimeoutMillis": 2000, "heartbeatIntervalMillis": 500}
         members[0].execute({"replSetInitiate": {"_id": "three", "members": hosts, "settings": settings}})
+        # A member whose initial sync loses its source keeps waiting for that source, and confirms no write meanwhile.
+        eventually(lambda: sum(each.execute()["secondary"] for each in members) == 2, 60.0, "both have synchronized")
         check_leader_failover(
             members, lambda member: member.execute()["isWritablePrimary"], "mongodb://{}/shop".format, tmp_path
         )
