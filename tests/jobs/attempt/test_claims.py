@@ -327,17 +327,17 @@ def test_cancel_succeeds_when_the_worker_wins_every_write_conflict(
     coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     calls: list[str] = []
-    turns = threading.Semaphore(0)
+    permits = threading.Semaphore(0)
 
     @tenure.job(coordinator, "job")
     def job(run: Run) -> None:
         while True:
             run.step(f"charge {len(calls)}", calls.append)
-            turns.acquire(timeout=0.2)
+            permits.acquire(timeout=0.2)
 
     def fall_behind() -> None:
         count = len(calls)
-        turns.release(2)
+        permits.release(2)
         eventually(lambda: len(calls) > count + 1 or stored(coordinator).finished, 20)
 
     operator = threading.current_thread()
