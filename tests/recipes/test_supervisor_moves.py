@@ -59,6 +59,9 @@ class Service(Machines):
         holders = {each.key: each.node_id for each in self.calls if each.at > self.timeline.now - 2}
         return dict(Counter(holders.values()))
 
+    def count_keys_called(self, within_s: float) -> int:
+        return len({each.key for each in self.calls if each.at > self.timeline.now - within_s})
+
     def problems(self) -> dict[str, str]:
         return {each.kind: each.message for each in self.do(check_elections(self.coordinator))}
 
@@ -453,6 +456,33 @@ def test_all_keys_are_served_as_soon_as_a_common_outage_ends(fleet: Service) -> 
     assert "failing" in fleet.problems()
     fleet.wait(3)
     assert sum(fleet.served().values()) == 12
+
+
+@pytest.mark.parametrize("concurrency", [1, 4])
+def test_a_busy_process_soon_calls_all_keys_that_had_failed(fleet: Service, concurrency: int) -> None:
+    """Each process needs 10 seconds to call its keys once, so there is always a queue."""
+    keys = 40 * concurrency
+
+    async def work(key: str) -> None:
+        if 20 < fleet.timeline.now < 60:
+            await fail(key)
+        await asyncio.sleep(0.5)
+
+    fleet.start("repaired", keys, work, concurrency=concurrency)
+    fleet.start("healthy", keys, lambda key: asyncio.sleep(0.5), concurrency=concurrency)
+    fleet.wait(150)
+    assert fleet.count_keys_called(within_s=15) == keys
+    assert not fleet.problems()
+
+
+def test_keys_that_hang_everywhere_do_not_keep_the_only_permit(fleet: Service) -> None:
+    async def work(key: str) -> None:
+        await asyncio.sleep(3600 if int(key) < 5 else 0.3)
+
+    for node_id in "ab":
+        fleet.start(node_id, 40, work, concurrency=1, timeout=10)
+    fleet.wait(300)
+    assert fleet.count_keys_called(within_s=100) == 35
 
 
 @pytest.mark.shows("N13")
