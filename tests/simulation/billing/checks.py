@@ -15,7 +15,8 @@ from tests.simulation.jobs.processes import START, Timeline
 from tests.simulation.violation import Violation
 
 # The default ``late_after``, and time for the work itself.
-LATE_S = 600.0 + 120.0
+LATE_AFTER_S = 600.0
+LATE_S = LATE_AFTER_S + 120.0
 RETENTION_S = 7 * DAY
 MAIL_RETENTION_S = 31 * DAY
 SCHEDULED_RUNS_KEPT = 20
@@ -87,6 +88,9 @@ class Judge:
     def overdue(self) -> list[Invoice]:
         shop = self._shop
         before = self._timeline.now - LATE_S
+        if "kill" in self.causes and self.causes & OUTAGES:
+            # Lost workers can delay the parent, and the children's ``late_after`` only begins with their first failure.
+            before -= LATE_AFTER_S
         if shop.conditions["pause"] or self.commanded_at > before:
             return []
         due = [each for each in shop.outstanding() if not each.declined and each.payable_since < self.last_time(before)]
