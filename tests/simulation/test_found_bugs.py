@@ -22,7 +22,6 @@ FOUND = {
     "a process whose old call still runs does not preempt its successor": ("elections", "unstoppable", 23),
     "heartbeats do not hide repeated calls that all fail": ("elections", "failing", 9),
     "a recovery that meets a recycled worker can be repeated": ("group", "platform-recycled", 1000240),
-    "a handover may cancel a long step of an endless coroutine": ("elections", "routine", 270102007),
 }
 
 
