@@ -85,12 +85,20 @@ class Judge:
         for invoice in self._shop.outstanding():
             invoice.payable_since = max(invoice.payable_since, self._timeline.now)
 
-    def overdue(self) -> list[Invoice]:
-        shop = self._shop
-        before = self._timeline.now - LATE_S
+    def _late_s(self) -> float:
         if "kill" in self.causes and self.causes & OUTAGES:
             # Lost workers can delay the parent, and the children's ``late_after`` only begins with their first failure.
-            before -= LATE_AFTER_S
+            return LATE_S + LATE_AFTER_S
+        return LATE_S
+
+    def next_deadline(self) -> float:
+        """Return when work can next become overdue. The causes may change before then, so both limits count."""
+        now = self._timeline.now
+        return min(self.next_time(now - late_s) + late_s for late_s in (LATE_S, self._late_s()))
+
+    def overdue(self) -> list[Invoice]:
+        shop = self._shop
+        before = self._timeline.now - self._late_s()
         if shop.conditions["pause"] or self.commanded_at > before:
             return []
         due = [each for each in shop.outstanding() if not each.declined and each.payable_since < self.last_time(before)]

@@ -14,7 +14,7 @@ import tenure
 from tenure.cluster.client.backend import RaftBackend
 from tenure.core.backend import Backend
 from tests.simulation.billing import events
-from tests.simulation.billing.checks import LATE_S, RETENTION_S, Judge
+from tests.simulation.billing.checks import RETENTION_S, Judge
 from tests.simulation.billing.operator import Operator
 from tests.simulation.billing.programs import Program
 from tests.simulation.billing.shop import DAY, HOUR, Shop, moment
@@ -225,7 +225,7 @@ class World:
         while True:
             now = self.timeline.now
             pause_s = self.random.uniform(0.02, 0.5 if kinds and not +self.shop.conditions else 2) * DAY
-            await self._sleep_until(min(now + pause_s, judge.next_time(now - LATE_S) + LATE_S + 1))
+            await self._sleep_until(min(now + pause_s, judge.next_deadline() + 1))
             if kinds or judge.overdue() or self.random.random() < (0.5 if judge.causes or judge.by_hand else 0.1):
                 judge.check_health(kinds := await self._problems())
                 if not kinds:
