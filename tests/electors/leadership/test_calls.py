@@ -150,7 +150,7 @@ def test_closing_lets_a_repeated_call_finish_or_stops_it_at_a_heartbeat(
         (None, 60, Listens.TO_STOP_EVENT, False, 0, 99, math.inf, 100),
         (None, None, Listens.NOT_AT_ALL, True, 0, 0, 100, 100),
         (None, None, Listens.AT_HEARTBEATS, False, 0, 99, 100, 110),
-        (None, 60, Listens.AT_HEARTBEATS, True, 0, 99, 100, 110),
+        (None, 60, Listens.AT_HEARTBEATS, True, 0, 99, 100, 161),
         (None, 60, Listens.AT_HEARTBEATS, True, 0, 41, 100, 103),
         # Repeated calls that are wanted elsewhere.
         (1, None, Listens.NOT_AT_ALL, False, 96, 96, 106, 698),
@@ -183,7 +183,7 @@ def test_when_a_call_is_stopped_if_that_is_asked_at_100(
 @pytest.mark.shows("Q1", "Q2")
 @pytest.mark.parametrize(
     ("batch_s", "timeout", "ended_by", "handover_s"),
-    [(7, 60, "NotLeaderError", 7), (50, 60, "CancelledError", 11), (7, None, "CancelledError", 1)],
+    [(7, 60, "NotLeaderError", 7), (50, 60, "NotLeaderError", 50), (7, None, "CancelledError", 1)],
 )
 def test_endless_coroutine_stops_at_its_next_heartbeat_or_is_cancelled(
     service: Service, batch_s: int, timeout: int | None, ended_by: str, handover_s: int
@@ -201,8 +201,43 @@ def test_endless_coroutine_stops_at_its_next_heartbeat_or_is_cancelled(
     first = Replica(service, work, timeout=timeout)
     second = Replica(service, consume)
     first.close()
-    service.wait(15)
+    service.wait(55)
     assert (endings, round(second.times[0] - first.times[0])) == ([ended_by], handover_s)
+
+
+@BOTH_TOOLS
+@pytest.mark.parametrize("pause", [None, 1])
+def test_shutdown_waits_without_an_alarm_for_a_step_that_the_timeout_allows(
+    service: Service, tool: str, pause: int | None
+) -> None:
+    finished = []
+
+    async def work() -> None:
+        try:
+            await asyncio.sleep(100)
+            finished.append(service.timeline.now)
+            tenure.heartbeat()
+        finally:
+            await asyncio.sleep(5)
+
+    first = Replica(service, work, tool, pause=pause, timeout=300)
+    first.close()
+    second = Replica(service, consume, tool, pause=pause, timeout=300)
+    assert problems_during(service, 115) == {""}
+    assert [each < second.times[0] for each in finished] == [True]
+
+
+def test_call_that_ignores_a_handover_is_reported_before_its_timeout(service: Service) -> None:
+    async def work() -> None:
+        try:
+            await consume()
+        finally:
+            await hang_for(200)
+
+    Replica(service, work, timeout=300).close()
+    assert problems_during(service, 55) == {""}
+    service.wait(15)
+    assert service.problems() == ["hung"]
 
 
 @pytest.mark.shows("Q3")
@@ -224,7 +259,8 @@ def test_handover_also_ends_a_gathered_loop_that_sends_no_heartbeats(service: Se
 
 
 @pytest.mark.shows("Q1")
-def test_loop_that_swallows_the_error_of_a_child_task_is_still_cancelled(service: Service) -> None:
+@pytest.mark.parametrize("timeout", [None, 60])
+def test_loop_that_swallows_the_error_of_a_child_task_is_still_cancelled(service: Service, timeout: int | None) -> None:
     async def work() -> None:
         while True:
             try:
@@ -232,10 +268,26 @@ def test_loop_that_swallows_the_error_of_a_child_task_is_still_cancelled(service
             except Exception:
                 await asyncio.sleep(30)
 
-    Replica(service, work).close()
+    Replica(service, work, timeout=timeout).close()
     second = Replica(service, consume)
     service.wait(11)
     assert second.runner.is_leader
+
+
+def test_loop_that_swallows_the_error_of_a_heartbeat_is_cancelled_before_its_timeout(service: Service) -> None:
+    async def work() -> None:
+        while True:
+            try:
+                await asyncio.sleep(20)
+                tenure.heartbeat()
+            except Exception:
+                await asyncio.sleep(30)
+
+    first = Replica(service, work, timeout=60)
+    second = Replica(service, consume)
+    first.close()
+    assert problems_during(service, 35) == {""}
+    assert round(second.times[0] - first.times[0]) == 30
 
 
 def test_loop_that_catches_the_error_of_each_heartbeat_cannot_block_its_event_loop(service: Service) -> None:

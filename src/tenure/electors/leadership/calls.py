@@ -83,16 +83,24 @@ class StopTimes(NamedTuple):
 
 
 def stop_times(
-    rules: CallRules, listens: Listens, *, is_closing: bool, asked_at: float, began_at: float, heartbeat_at: float
+    rules: CallRules,
+    listens: Listens,
+    *,
+    is_closing: bool,
+    asked_at: float,
+    began_at: float,
+    heartbeat_at: float,
+    raised_at: float = math.inf,
 ) -> StopTimes:
     """Return when a call is stopped for a planned handover.
 
     A cancellation is the last resort. It leaves a thread of ``asyncio.to_thread`` running beside the successor, and
-    before Python 3.12, ``asyncio.wait_for`` can swallow it.
+    before Python 3.12, ``asyncio.wait_for`` can swallow it. So it never interrupts a step that a ``timeout`` allows.
 
     Args:
         is_closing: the work is ending in this process, as at a shutdown, and is not merely wanted elsewhere.
         heartbeat_at: the time of the latest heartbeat, or ``began_at``.
+        raised_at: when a heartbeat first raised for this handover, if one has.
     """
     # The watchdog comes first, so that a hang counts as one.
     hung_at = heartbeat_at + (rules.timeout_s or rules.late_after_s) + 2 * CHECK_EVERY_S
@@ -102,7 +110,9 @@ def stop_times(
             return StopTimes(math.inf, asked_at)
         if listens is Listens.NOT_AT_ALL:
             return StopTimes(asked_at, asked_at)
-        return StopTimes(asked_at, min(silent_at, hung_at))
+        if rules.timeout_s is None:
+            return StopTimes(asked_at, min(silent_at, hung_at))
+        return StopTimes(asked_at, min(raised_at + STOP_AFTER_S, hung_at))
     allowed_s = rules.timeout_s or STOP_AFTER_S
     if is_closing:
         allowed_s = min(allowed_s, STOP_AFTER_S)
@@ -193,6 +203,8 @@ class WatchedCall:
         self._task = weakref.ref(task)
         self._clock = lease._state.owner.clock
         self._stop_timer: asyncio.TimerHandle | None = None
+        self._plan_cancellation: Callable[[], None] | None = None
+        self._raised_at = math.inf
         self._refused_heartbeats = 0
         self._alive_until = -math.inf
         self.began_at = self.heartbeat_at = self._clock()
@@ -339,6 +351,11 @@ class WatchedCall:
         """Note that the call is to stop, so that the watchdog reports it if it does not. Thread-safe."""
         self.unwanted_at = min(self.unwanted_at, self._clock() + in_s)
 
+    def overstayed_s(self, now: float) -> float:
+        """Return how long it has kept running when it should have stopped, or a negative number. Thread-safe."""
+        may_finish_its_step = self.stopping is not Stopping.NOT_YET and self.rules.timeout_s is not None
+        return now - (self._raised_at if may_finish_its_step else self.unwanted_at)
+
     def ask_to_stop(self, cancel: Callable[[], object], *, is_closing: bool) -> None:
         """Stop the call for a planned handover, as ``stop_times`` says."""
         now = self._clock()
@@ -347,11 +364,16 @@ class WatchedCall:
         )
         raise_at, cancel_at = times(heartbeat_at=self.heartbeat_at)
 
+        def plan_cancellation() -> None:
+            if self.returned_at is None:
+                latest = times(heartbeat_at=self.heartbeat_at, raised_at=self._raised_at)
+                self._stop_in(latest.cancel_at - self._clock(), cancel)
+
         def stop_at_heartbeat() -> None:
+            self._plan_cancellation = plan_cancellation
             if self.stopping is Stopping.NOT_YET:
                 self.stopping = Stopping.AT_NEXT_HEARTBEAT
-            # Heartbeats since the request have put the cancellation off.
-            self._stop_in(times(heartbeat_at=self.heartbeat_at).cancel_at - self._clock(), cancel)
+            plan_cancellation()
 
         if self.rules.is_endless or is_closing:
             self.expect_end(raise_at - now)
@@ -363,6 +385,9 @@ class WatchedCall:
     def _stop_here(self) -> NoReturn:
         is_first = self.stopping is not Stopping.STOPPED
         self.stopping = Stopping.STOPPED
+        self._raised_at = min(self._raised_at, self._clock())
+        if is_first and (plan_cancellation := self._plan_cancellation) is not None:
+            call_loop(self._loop, plan_cancellation)
         task, own_task = _current_task(), self._task()
         is_child_task = task is not None and task.get_loop() is self._loop and task is not own_task
         was_cancelled_at_once = self.listens is Listens.NOT_AT_ALL
@@ -396,6 +421,7 @@ class WatchedCall:
         self.set_hung(0.0)
         if self._stop_timer is not None:
             self._stop_timer.cancel()
+        self._plan_cancellation = None
         # A success that the watchdog has just found must not be reported after the failure.
         self._on_success = None
 
