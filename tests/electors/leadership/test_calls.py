@@ -227,6 +227,15 @@ def test_shutdown_waits_without_an_alarm_for_a_step_that_the_timeout_allows(
     assert [each < second.times[0] for each in finished] == [True]
 
 
+def test_key_that_is_not_handed_over_is_reported_once_the_timeout_has_passed(service: Service) -> None:
+    lease = service.do(service.coordinator.acquire(f"{NAME}/key", auto_extend=True))
+    Replica(service, succeed, "supervisor", pause=1, timeout=200)
+    assert problems_during(service, 200) == {""}
+    service.wait(40)
+    assert service.problems() == ["unserved"]
+    service.do(lease.release())
+
+
 def test_call_that_ignores_a_handover_is_reported_before_its_timeout(service: Service) -> None:
     async def work() -> None:
         try:
