@@ -153,3 +153,16 @@ def install() -> None:
     vars(selectors).update(DefaultSelector=Selector)
     modules: dict[str, Any] = sys.modules
     modules["uvloop"] = None
+    _lengthen_short_timers()
+
+
+def _lengthen_short_timers() -> None:
+    """Apply ``TICK_S`` to asyncio, which runs a timer that is due within a nanosecond without waiting at all."""
+    import asyncio
+
+    call_later = asyncio.BaseEventLoop.call_later
+
+    def call_after_a_tick(loop: asyncio.BaseEventLoop, delay: float, *args: Any, **options: Any) -> asyncio.TimerHandle:
+        return call_later(loop, max(delay, TICK_S) if delay > 0 else delay, *args, **options)
+
+    asyncio.BaseEventLoop.call_later = call_after_a_tick  # type: ignore[method-assign,assignment]
