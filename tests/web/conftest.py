@@ -46,6 +46,4 @@ def browser(driver: Any) -> Iterator[Browser]:
     opened.screen()
     yield opened
     driver.get("about:blank")
-    assert not [
-        entry for entry in driver.get_log("browser") if entry["level"] == "SEVERE" and entry["source"] != "network"
-    ]
+    assert not [entry for entry in opened.take_log() if entry["level"] == "SEVERE" and entry["source"] != "network"]

@@ -23,6 +23,7 @@ PRESS = """
 class Browser:
     def __init__(self, driver: Any) -> None:
         self.driver = driver
+        self._log: list[dict[str, Any]] = []
 
     def screen(self, width: int = 1280, height: int = 800, *, dark: bool = False) -> None:
         size = {
@@ -36,7 +37,22 @@ class Browser:
         self.driver.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": [scheme]})
 
     def open(self, url: str, user: tuple[str, str]) -> None:
-        self.driver.get(url.replace("http://", f"http://{user[0]}:{user[1].replace(' ', '%20')}@"))
+        self.load(url.replace("http://", f"http://{user[0]}:{user[1].replace(' ', '%20')}@"))
+
+    def load(self, url: str) -> None:
+        """Go to the URL. Chromium drops its requests when a container changes the machine's network, so repeat then."""
+        while True:
+            self.driver.get(url)
+            entries = self.driver.get_log("browser")
+            self._log += entries
+            if not any("ERR_NETWORK_CHANGED" in entry["message"] for entry in entries):
+                return
+            self.driver.get("about:blank")
+
+    def take_log(self) -> list[dict[str, Any]]:
+        """Return and clear what the browser has logged."""
+        entries, self._log = self._log + self.driver.get_log("browser"), []
+        return entries
 
     def run(self, script: str, *arguments: object) -> Any:
         return self.driver.execute_script(script, *arguments)

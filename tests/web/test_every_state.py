@@ -79,7 +79,7 @@ def dashboard(browser: Browser, tenure_fake: FakeCoordinator) -> Iterator[Browse
         browser.open(url, ADMIN)
         # Load it again without credentials in the URL, with which `import()` would return new copies of the modules.
         browser.driver.get("about:blank")
-        browser.driver.get(url)
+        browser.load(url)
         browser.sees("#main", "Nothing is running yet")
         browser.run(STOP_POLLING)
         yield browser
@@ -155,7 +155,7 @@ def test_error_stays_in_its_row(
     (fault,) = render(dashboard, [page], ("admin",))
     assert "cannot be shown" in fault
     assert dashboard.run(count_rows) == before > 2
-    assert any("TypeError" in entry["message"] for entry in dashboard.driver.get_log("browser"))
+    assert any("TypeError" in entry["message"] for entry in dashboard.take_log())
     dashboard.screenshots(f"broken-{rows}")
 
 

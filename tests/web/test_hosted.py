@@ -267,12 +267,12 @@ def test_superuser_logs_in_to_django_and_presses_a_button(browser: Browser, tmp_
         servers.run("python prepare.py")
         servers.start(f"{server}{port}")
         eventually(lambda: serves(f"http://127.0.0.1:{port}/tenure/"), 60)
-        browser.driver.get(f"http://127.0.0.1:{port}/tenure/")
+        browser.load(f"http://127.0.0.1:{port}/tenure/")
         browser.driver.find_element("name", "username").send_keys("ada")
         browser.driver.find_element("name", "password").send_keys("secret\n")
         browser.sees("#health", "ada")
         # Discard the errors for the login page's static files, which this test does not serve.
-        browser.driver.get_log("browser")
+        browser.take_log()
         browser.press("mail")
         browser.press("Pause")
         browser.press("Pause job")
@@ -292,11 +292,11 @@ def test_admin_logs_in_to_the_first_fastapi_example(browser: Browser, tmp_path: 
         mail.start()
         servers.start(f"uvicorn shop:app --port {port}")
         eventually(lambda: serves(url), 60)
-        browser.driver.get(url)
+        browser.load(url)
         browser.sees("header", "viewer", "Log in")
         # Pass the credentials in the URL, because a headless browser does not show the password prompt.
         browser.open(browser.run("return document.getElementById('login').href"), ("admin", "only-on-my-laptop"))
-        browser.driver.get(url)
+        browser.load(url)
         browser.sees("#health", "admin")
         assert "Log in" not in browser.text("header")
         for label in ("statements", "Run now", "Start run"):
