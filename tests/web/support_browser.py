@@ -51,7 +51,7 @@ class Browser:
 
     def take_log(self) -> list[dict[str, Any]]:
         """Return and clear what the browser has logged."""
-        entries, self._log = self._log + self.driver.get_log("browser"), []
+        entries, self._log = [*self._log, *self.driver.get_log("browser")], []
         return entries
 
     def run(self, script: str, *arguments: object) -> Any:
