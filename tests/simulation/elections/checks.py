@@ -57,6 +57,8 @@ ABANDONED_S = 120.0
 LATE_MIN_S = 120.0
 # An endless call shows its success only after this long.
 STEADY_S = 30.0
+# Four terms that end unplanned within this time are a ticket, which stays for two more at the same pace.
+FLAPPING_TERMS, FLAPPING_S = 4, 600.0
 # The tolerance for the beginning and the end of such a problem.
 REPORTING_S = 15.0
 HISTOGRAM_S = (30, 60, 90, 180, 360, 720, 1440, math.inf)
@@ -328,6 +330,15 @@ class Judge:
         present = [each for each in self._replicas if Condition.ABSENT not in self._conditions(each, since, until)]
         return sum(script.workers[each] for each in present) < script.slots
 
+    def _has_just_flapped(self, now: float) -> bool:
+        """Return whether recycling has killed hung leaders so slowly that their ticket outlasts the usual recovery."""
+        script = self.script
+        if not (script.restarts and self._faults.intersection(HUNG)):
+            return False
+        terms = {each.token for each in self._between(script.repaired_at - FLAPPING_S, script.repaired_at)}
+        lasts_s = 2 * FLAPPING_S / (FLAPPING_TERMS - 1)
+        return len(terms) >= FLAPPING_TERMS and now <= script.repaired_at + LEASE_S + lasts_s
+
     def _false_alarms(self) -> Iterator[str]:
         """Only a sick replica or a backend that is down is a cause for alarm, and not for long after it has gone."""
         for now, problems in self.health:
@@ -336,8 +347,9 @@ class Judge:
             recent = {each for one in self._replicas for each in self._conditions(one, now - self._recovery_s, now)}
             if not recent.intersection(SICK) and not self._is_backend_down(now - RETRY_S, now + HEALTH_EVERY_S):
                 self._counts["checks for false alarms"] += 1
-                if problems:
-                    yield f"a false alarm at {now:.0f} s: {problems[0]}"
+                for problem in problems:
+                    if not (problem.startswith("flapping") and self._has_just_flapped(now)):
+                        yield f"a false alarm at {now:.0f} s: {problem}"
 
     # A failure does not get worse through tenure.
 
