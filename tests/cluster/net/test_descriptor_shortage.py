@@ -29,6 +29,9 @@ async def main(env):
     node = Node(env, name)
     await node.net.start()
     at = Address.parse(name)
+    # uvloop opens a descriptor of its own along with its first connection. That must not happen during the shortage.
+    ours, theirs = socket.socketpair()
+    first, _ = await asyncio.get_running_loop().connect_accepted_socket(asyncio.Protocol, ours)
     # Create the client sockets first, because they share the descriptor limit with the node.
     callers = [socket.socket() for _ in range(30)]
     used = len(os.listdir("/dev/fd"))
@@ -60,9 +63,8 @@ async def main(env):
     connection.write(b"back")
     await until(lambda: data == [b"back"], "served again")
     print("SERVED", flush=True)
-    connection.close()
-    for caller in callers:
-        caller.close()
+    for opened in (connection, first, theirs, *callers):
+        opened.close()
     await node.stop()
 
 loop = new_loop() if sys.argv[1] == "fast" else asyncio.new_event_loop()
