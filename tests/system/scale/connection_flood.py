@@ -50,12 +50,16 @@ class ConnectionFlood:
                 caller.close()
 
     def lead(self, what: str, make: Callable[[], socket.socket]) -> None:
-        """Start a single attacker that stays connected until the end."""
+        """Start a single attacker that stays connected until the end.
+
+        It tries again if it is turned away, because a node cannot tell it from the flood that shares its address.
+        """
 
         def work() -> None:
-            caller = self._one(what, make)
-            if caller is not None:
-                self._open.append(caller)
+            while (caller := self._one(what, make)) is None:
+                if self._over.wait(TICK_S):
+                    return
+            self._open.append(caller)
 
         self._start(self._leading, what, work)
 

@@ -54,8 +54,8 @@ MIN_COMPLETED = {
     "silent": UNAUTHENTICATED_MAX,
     "drip": DRIPS,
     "garbage": 100,
-    "non-reading": NON_READING * 3 // 4,
-    "unfinished": NON_READING * 3 // 4,
+    "non-reading": NON_READING,
+    "unfinished": NON_READING,
     "half open": HALF_OPEN,
 }
 
