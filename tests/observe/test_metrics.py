@@ -70,7 +70,7 @@ def test_prometheus_exports_counts_without_names_by_default() -> None:
 
 @pytest.mark.parametrize(
     ("names", "shown"),
-    [("all", "job/7"), ("hash", "0d0c91d3"), ({"job/7"}, "job/7"), (["job"], "(other names)"), ((), "(other names)")],
+    [("all", "job/7"), ("hash", "ba4f20c5"), ({"job/7"}, "job/7"), (["job"], "(other names)"), ((), "(other names)")],
 )
 @pytest.mark.shows("G2")
 def test_prometheus_applies_names_option(names: Any, shown: str) -> None:

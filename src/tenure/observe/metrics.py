@@ -7,7 +7,7 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
-from hashlib import blake2b
+from hashlib import sha256
 from typing import Any, Final, Literal, get_args
 
 from tenure.observe.jobs import JobCallResult, JobFailure, JobObserver
@@ -261,7 +261,7 @@ class LabelPolicy:
         if label != "name" or self._names == "all":
             return value
         if self._names == "hash":
-            return blake2b(value.encode(), digest_size=4).hexdigest()
+            return sha256(value.encode()).hexdigest()[:8]
         return value if value in self._names else OTHER
 
 

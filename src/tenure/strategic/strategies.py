@@ -146,8 +146,6 @@ class ScoredStrategy(_Scoring):
 def _draw(candidate: CandidateInfo, candidates: Candidates, seed: int | None) -> float:
     """Return a pseudo-random number strictly between 0 and 1. It is a hash, so every process gets the same value."""
     salt = f"{candidates.name} {candidates.revision} {candidates.last_token}" if seed is None else f"seed {seed}"
-    digest = hashlib.blake2b(
-        f"{salt} {candidate.node_id}".encode("utf-8", "surrogatepass"), digest_size=_HASH_BYTES
-    ).digest()
+    digest = hashlib.sha256(f"{salt} {candidate.node_id}".encode("utf-8", "surrogatepass")).digest()[:_HASH_BYTES]
     # Take 52 bits and add 0.5, which a float represents exactly and which keeps the result away from 0 and 1.
     return ((int.from_bytes(digest, "big") >> 12) + 0.5) / 2**52

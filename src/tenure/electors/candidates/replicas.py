@@ -16,4 +16,4 @@ def replica_of(backend: Backend, node_id: str, rank: int = 0, weight: float = 1.
     if not (host and pid.isdigit()):
         host = node_id
     identity = repr((host, backend.embedded_address, rank, float(weight)))
-    return hashlib.blake2b(identity.encode(), digest_size=6).hexdigest()
+    return hashlib.sha256(identity.encode()).hexdigest()[:12]

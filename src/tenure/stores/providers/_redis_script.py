@@ -269,4 +269,5 @@ end
 return table.concat(reply, '\0')
 """  # noqa: E501
 SCRIPT: Final = (_CONSTANTS + _BODY).encode()
+# Redis names a script by its SHA-1. FIPS mode allows that hash where it protects nothing.
 DIGEST: Final = hashlib.sha1(SCRIPT, usedforsecurity=False).hexdigest().encode()
