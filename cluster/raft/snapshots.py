@@ -22,7 +22,7 @@ from tenure.cluster.raft.progress import Outgoing, Peer, SendingClock, Transfer
 from tenure.cluster.raft.pysyncobj_engine import LEADER, PysyncobjEngine
 from tenure.cluster.raft.raft_log import RaftLog
 from tenure.cluster.raft.runtime import Runtime
-from tenure.cluster.storage import INDEX, TERM, Journal, StorageDamaged
+from tenure.cluster.storage import INDEX, TERM, Journal, StorageDamaged, UnknownFormat
 from tenure.cluster.storage.snapshots import Done, SnapshotBlock
 from tenure.runtime import logs
 
@@ -71,10 +71,11 @@ def restore(runtime: Runtime) -> tuple[int, MemberList | None]:
         decoder.feed(block.data)
     try:
         content = decoder.restore()
-        if (content.index, content.term) != (index, newest.term):
-            raise ValueError(f"the snapshot header has index {content.index} and term {content.term}")
     except ValueError as error:
-        raise StorageDamaged(f"snapshot of index {index}", 0, str(error)) from None
+        raise UnknownFormat(f"snapshot of index {index}", 0, str(error)) from None
+    if (content.index, content.term) != (index, newest.term):
+        why = f"the snapshot header has index {content.index} and term {content.term}"
+        raise StorageDamaged(f"snapshot of index {index}", 0, why)
     _align_log(journal, index, newest.term)
     return index, content.member_list
 

@@ -16,7 +16,7 @@ from tenure.cluster.raft.config import SNAPSHOT_MAX_BYTES
 from tenure.cluster.raft.formats import MemberList, decode_member_list, decode_snapshot, encode_snapshot, is_member_list
 from tenure.cluster.recovery import restores
 from tenure.cluster.recovery.backup import ID_BYTES, Backup, NewGroupState
-from tenure.cluster.storage import Storage, StorageDamaged
+from tenure.cluster.storage import Storage, UnknownFormat
 from tenure.cluster.storage.meta import PersistentState
 from tenure.cluster.storage.offline import StoppedNodeData, begin_directory, read_directory
 from tenure.runtime.errors import CoordinationError, UsageError
@@ -114,7 +114,7 @@ def _initial_state(node_data: StoppedNodeData, directory: str) -> tuple[LeaseTab
         content = decode_snapshot(data)
         table.restore(content.state)
     except ValueError as error:
-        raise StorageDamaged(f"snapshot of index {index}", 0, str(error)).within(directory) from None
+        raise UnknownFormat(f"snapshot of index {index}", 0, str(error)).within(directory) from None
     return table, tuple(sorted(content.members)), index
 
 

@@ -174,11 +174,13 @@ class ReplicaFiles(Processes):
             if note == self._note:
                 return None
             fields = json.loads(note)
+            # A later release may have added some.
+            observations = fields["observations"][: len(Observations._fields)]
             self.state = ReplicaState(
                 fields["started_at"], fields["address"], bytes.fromhex(fields["cluster_id"]), fields["ready"],
                 fields["problem"] and decode_error(fields["problem"]), fields["drained"],
                 tuple(map(bytes.fromhex, fields["predecessors"])), self.state.rollout_ready or fields["rollout_ready"],
-                fields["managed"], Observations(*fields["observations"]),
+                fields["managed"], Observations(*observations),
             )  # fmt: skip
         except (OSError, ValueError, KeyError):
             # The file is being written, or could not be written.

@@ -4,6 +4,7 @@ This package defines the file formats (see docs/storage.md) and does not import 
 """
 
 from tenure.cluster.storage.damage import StorageDamaged as StorageDamaged
+from tenure.cluster.storage.damage import UnknownFormat as UnknownFormat
 from tenure.cluster.storage.journal import Journal as Journal
 from tenure.cluster.storage.journal_format import INDEX as INDEX
 from tenure.cluster.storage.journal_format import TERM as TERM

@@ -1,10 +1,10 @@
-"""The exception raised for a corrupt data directory."""
+"""The exceptions raised for a data directory that cannot be read."""
 
 from __future__ import annotations
 
 import posixpath
 
-from tenure.runtime.errors import CoordinationError
+from tenure.runtime.errors import OTHER_RELEASE_HINT, CoordinationError
 
 _HINT = (
     "Do not start the node from this data directory. Keep it for inspection and restart the node with an empty one, "
@@ -25,11 +25,31 @@ class StorageDamaged(CoordinationError):
         self.file = file
         self.offset = offset
         self.why = why
-        super().__init__(f"{file} is damaged at offset {offset}: {why}", _HINT)
+        super().__init__(*self._explain())
+
+    def _explain(self) -> tuple[str, str]:
+        return f"{self.file} is damaged at offset {self.offset}: {self.why}", _HINT
 
     def __reduce__(self) -> tuple[object, ...]:
-        return (StorageDamaged, (self.file, self.offset, self.why))
+        return (type(self), (self.file, self.offset, self.why))
 
     def within(self, directory: str) -> StorageDamaged:
         """Return a copy of this error with the file's full path."""
-        return StorageDamaged(posixpath.join(directory, self.file), self.offset, self.why)
+        return type(self)(posixpath.join(directory, self.file), self.offset, self.why)
+
+
+class UnknownFormat(StorageDamaged):
+    """A file has correct checksums, but a format that this release cannot read.
+
+    After a rollback, this happens on every node. If each followed the advice for damage, no data would be left.
+    """
+
+    def _explain(self) -> tuple[str, str]:
+        return f"{self.file} was written by an incompatible version of tenure: {self.why}", OTHER_RELEASE_HINT
+
+
+def check_version(file: str, found: int, supported: int) -> None:
+    """Raise UnknownFormat unless a file has the supported format. Verify the checksum of its header first."""
+    if found != supported:
+        # In every file, the version follows eight magic bytes.
+        raise UnknownFormat(file, 8, f"the file has format {found}, but this version reads format {supported}")

@@ -18,6 +18,7 @@ from dataclasses import astuple, dataclass
 from typing import Final
 
 from tenure.cluster import _peer
+from tenure.cluster.storage.damage import check_version
 
 Entry = tuple[bytes, int, int]
 """``(command, index, term)``, in the order that pysyncobj uses.
@@ -71,7 +72,7 @@ class Header:
 
     @classmethod
     def decode(cls, data: bytes) -> Header:
-        """Decode a segment header. Raises ValueError if it is invalid."""
+        """Decode a segment header. Raises ValueError if it is invalid, or UnknownFormat."""
         if len(data) < HEADER_BYTES:
             raise ValueError("the segment header is truncated")
         magic, version, _, *fields = _HEADER.unpack_from(data)
@@ -80,8 +81,7 @@ class Header:
             raise ValueError("the file is not a journal segment")
         if crc != zlib.crc32(data[: _HEADER.size]):
             raise ValueError("checksum mismatch in the segment header")
-        if version != VERSION:
-            raise ValueError(f"the segment has format {version}, but this version of tenure reads format {VERSION}")
+        check_version("journal", version, VERSION)
         return cls(*fields)
 
 

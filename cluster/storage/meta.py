@@ -10,7 +10,7 @@ from typing import Any, Final, Literal, get_args
 
 from tenure.cluster.platform.ports import Disk
 from tenure.cluster.protocol.status import LogEnd
-from tenure.cluster.storage.damage import StorageDamaged
+from tenure.cluster.storage.damage import StorageDamaged, check_version
 
 NAME: Final = "meta"
 NEW: Final = "meta.new"
@@ -189,10 +189,7 @@ def decode(data: bytes) -> PersistentState:
     magic, version, _, size, crc = _FRONT.unpack_from(data)
     if magic != MAGIC or zlib.crc32(data[: _FRONT.size]) != _LENGTH.unpack_from(data, _FRONT.size)[0]:
         raise StorageDamaged(NAME, 0, "the header is corrupt")
-    if version != VERSION:
-        raise StorageDamaged(
-            NAME, 8, f"the file has format {version}, but this version of tenure reads format {VERSION}"
-        )
+    check_version(NAME, version, VERSION)
     body = data[start:]
     if len(body) != size:
         raise StorageDamaged(NAME, min(len(data), start + size), f"the body has {len(body)} bytes, expected {size}")

@@ -18,7 +18,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from tenure.cluster.platform.ports import Content, Disk, Env
-from tenure.cluster.storage.damage import StorageDamaged
+from tenure.cluster.storage.damage import StorageDamaged, check_version
 from tenure.cluster.storage.disk_thread import DiskThread
 from tenure.runtime import logs
 
@@ -71,9 +71,7 @@ class SnapshotFile:
         (self._seed,) = _CRC.unpack_from(raw, _HEADER.size)
         if magic != MAGIC or self._seed != zlib.crc32(raw[: _HEADER.size]):
             raise StorageDamaged(path, 0, "the header is corrupt")
-        if version != VERSION:
-            text = f"the file has format {version}, but this version of tenure reads format {VERSION}"
-            raise StorageDamaged(path, 8, text)
+        check_version(path, version, VERSION)
         if name != snapshot_name(self.index):
             text = f"the file contains the snapshot at index {self.index}, which does not match its name"
             raise StorageDamaged(path, 0, text)

@@ -57,13 +57,6 @@ def test_shared_sqlite_file_gets_warning(tmp_path: Path, mode: str, caplog: pyte
     assert "store.shared_file" in caplog.text
 
 
-def test_sqlite_table_of_another_version_is_refused(tmp_path: Path) -> None:
-    with contextlib.closing(sqlite3.connect(tmp_path / "old.db")) as connection:
-        connection.execute("CREATE TABLE tenure_documents (namespace, key, version, value)")
-    with pytest.raises(tenure.UsageError, match="incompatible version"):
-        tenure.connect(f"sqlite:///{tmp_path}/old.db")
-
-
 def test_new_sqlite_files_are_private_and_existing_ones_keep_their_mode(tmp_path: Path) -> None:
     (tmp_path / "shared.db").touch()
     (tmp_path / "shared.db").chmod(0o660)

@@ -14,7 +14,7 @@ import tenure
 from tenure.cli.main import run
 from tenure.core.backend import LOSSES_KEPT, Loss, with_loss
 from tenure.stores import Document, monitor
-from tenure.stores.providers.postgresql import epoch, schema
+from tenure.stores.providers.postgresql import epoch
 from tenure.stores.rules import losses
 from tenure.stores.rules.bodies import RootBody, decode, encode
 from tests.stores.support_memory import held
@@ -287,7 +287,8 @@ def test_restored_dump_is_a_copy(server: DurablePostgres, url: str, connect: Con
     assert_covers(loss, reader, version, before, copy=True)
 
 
-DROP_TABLES = "DROP TABLE " + ", ".join(f"tenure.{name}" for name in schema.TABLE_NAMES)
+TABLES = ("tenure_documents", "tenure_database", "tenure_epoch", "tenure_outbox", "tenure_waiting")
+DROP_TABLES = "DROP TABLE " + ", ".join(f"tenure.{name}" for name in TABLES)
 
 
 @pytest.mark.shows("N18")

@@ -89,4 +89,5 @@ def test_unprivileged_account_works_after_setup_sql(server: Mysql) -> None:
 
 def test_table_of_another_version_is_refused(server: Mysql) -> None:
     server.execute("CREATE DATABASE old", "CREATE TABLE old.tenure_documents (name INT, version INT, value INT)")
-    assert "incompatible version" in connection_error(server.url.replace("shop", "old"), tenure.UsageError)
+    error = connection_error(server.url.replace("shop", "old"), tenure.UsageError)
+    assert "incompatible version of tenure; keep this data" in error

@@ -138,10 +138,8 @@ def test_dropped_outbox_is_created_again(server: DurablePostgres) -> None:
 def test_tables_of_another_version_are_refused(server: DurablePostgres, schema: str) -> None:
     url = server.new_database()
     server.run(url, f"CREATE SCHEMA IF NOT EXISTS {schema}; CREATE TABLE {schema}.tenure_documents (key text)")
-    with pytest.raises(tenure.UsageError, match="incompatible version") as raised:
+    with pytest.raises(tenure.UsageError, match="incompatible version"):
         tenure.connect(url)
-    server.run(url, raised.value.hint.partition("run ")[2].partition(", which")[0])
-    tenure.connect(url).close()
 
 
 @pytest.mark.parametrize("options", ["-c+role%3D{}", "-c%20role%3D{}%20-c%20timezone%3DEtc/GMT+1"])

@@ -7,6 +7,9 @@ from typing import Final, Literal
 
 Applied = Literal["no", "unknown"]
 
+# After a rollback, data that this release cannot read is the live data of a later one. So no hint advises deleting it.
+OTHER_RELEASE_HINT: Final = "keep this data, and run the release of tenure that wrote it, or a later one"
+
 
 class LossReason(str, Enum):
     """The reason why a lease ended.

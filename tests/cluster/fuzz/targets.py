@@ -244,7 +244,7 @@ def _fix_journal(data: bytes) -> bytes:
     made[60:64] = _crc(bytes(made[:60]))
     try:
         header = r.Header.decode(bytes(made))
-    except ValueError:
+    except (ValueError, StorageDamaged):
         return bytes(made)
     offset = r.HEADER_BYTES
     while offset + r.RECORD_BYTES <= len(made) and made[offset : offset + 4] == header.mark:

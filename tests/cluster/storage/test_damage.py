@@ -264,7 +264,7 @@ def test_unsupported_segment_header_is_rejected() -> None:
     header = r.Header(1, 0, 0, 0, 512, b"mark", 5)
     assert r.Header.decode(header.encode()) == header
     newer = header.encode()[:8] + b"\x02" + header.encode()[9:60]
-    with pytest.raises(ValueError, match="format 2, but this version of tenure reads format 1"):
+    with pytest.raises(StorageDamaged, match="format 2, but this version reads format 1"):
         r.Header.decode(newer + zlib.crc32(newer).to_bytes(4, "little"))
     with pytest.raises(ValueError, match="not a journal segment"):
         r.Header.decode(b"#!/bin/sh" + bytes(100))

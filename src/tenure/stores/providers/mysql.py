@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 
 from tenure.core.index import RESERVATION_S, QueueSize, Want
 from tenure.core.promises import Promises
-from tenure.runtime.errors import AuthenticationError, UsageError
+from tenure.runtime.errors import OTHER_RELEASE_HINT, AuthenticationError, UsageError
 from tenure.runtime.extras import extra
 from tenure.stores.connections import Connections
 from tenure.stores.index import IndexEntry, first_due
@@ -112,8 +112,7 @@ class MysqlStore(Store):
             if code == _NO_COLUMN:
                 raise UsageError(
                     "the tables were created by an incompatible version of tenure",
-                    "stop all processes and run DROP TABLE tenure_documents, tenure_epoch, "
-                    "which deletes all leases and records",
+                    OTHER_RELEASE_HINT,
                 ) from None
             if code in (*_FORBIDDEN, _NO_TABLE):
                 raise UsageError(text, f"ask an administrator to run this SQL:\n{self.setup()}") from None
@@ -132,7 +131,7 @@ class MysqlStore(Store):
             if not {("tenure_documents",), ("tenure_epoch",)} <= set(cursor.fetchall()):
                 for table in TABLES:
                     cursor.execute(table)
-            # This fails if the table has an older layout.
+            # This fails if the table has another layout.
             cursor.execute("SELECT reserved FROM tenure_documents LIMIT 0")
             self._read(cursor, "root")
         return self.refresh(timeout)

@@ -315,8 +315,8 @@ class RedisStore(Store):
             return self._command_error(message)
         if "WRONGTYPE" in message:
             return UsageError(
-                f"the key {self._key.decode()} belongs to another program",
-                "use another namespace, or stop every process that uses the key and delete it",
+                f"the key {self._key.decode()} belongs to another program, or to an incompatible version of tenure",
+                "if a later release of tenure has used it, run that release; otherwise use another namespace",
             )
         return error
 

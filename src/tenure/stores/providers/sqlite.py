@@ -18,7 +18,7 @@ from urllib.parse import unquote
 from tenure.core.index import RESERVATION_S, QueueSize, Want
 from tenure.core.promises import Promises
 from tenure.runtime import logs
-from tenure.runtime.errors import UsageError
+from tenure.runtime.errors import OTHER_RELEASE_HINT, UsageError
 from tenure.runtime.private_files import create_private
 from tenure.stores.index import IndexEntry, first_due
 from tenure.stores.store import Document, Listed, Reserved, Seen, Store
@@ -96,7 +96,7 @@ class SqliteStore(Store):
         if not self._run(_IS_CURRENT, timeout)[0]:
             raise UsageError(
                 f"the table in {self._path} was created by an incompatible version of tenure",
-                "stop all processes and run DROP TABLE tenure_documents, which deletes all leases and records",
+                OTHER_RELEASE_HINT,
             )
         self._run(INDEX, timeout)
         shared, _ = self._run(_IS_SHARED, timeout)

@@ -19,7 +19,7 @@ from urllib.parse import quote, unquote
 from tenure.core.backend import Loss
 from tenure.core.codec import MALFORMED, NOT_STORED, Codec
 from tenure.core.values import EventKind
-from tenure.runtime.errors import ProtocolError
+from tenure.runtime.errors import OTHER_RELEASE_HINT, ProtocolError
 from tenure.stores.store import Durability
 
 FORMAT: Final = 2
@@ -288,6 +288,7 @@ def decode(kind: type[B], key: str, value: bytes | None) -> B:
     """
     if value is None:
         return kind()
+    is_intact = False
     try:
         whole = json.loads(value.decode())
         if whole["format"] > FORMAT:
@@ -295,10 +296,14 @@ def decode(kind: type[B], key: str, value: bytes | None) -> B:
                 f"the document {key!r} was written by a newer version of tenure (format {whole['format']})",
                 "upgrade tenure in this process",
             )
-        if whole["format"] == FORMAT and whole["sum"] == _checksum(value.partition(b'"body":')[2][:-1]):
+        is_intact = whole["format"] == FORMAT and whole["sum"] == _checksum(value.partition(b'"body":')[2][:-1])
+        if is_intact:
             return cast(B, _codec(kind).load(whole["body"]))
     except MALFORMED:
-        pass
+        if is_intact:
+            raise ProtocolError(
+                f"the document {key!r} was written by an incompatible version of tenure", OTHER_RELEASE_HINT
+            ) from None
     raise ProtocolError(
         f"the document {key!r} is corrupt", "stop the processes that use it, then delete it from the store"
     )

@@ -20,7 +20,7 @@ from tenure.core.limits import FIRST_PAGE
 from tenure.core.postgresql import CREATE_SCHEMA, SCHEMA_FORBIDDEN
 from tenure.core.promises import Promises
 from tenure.runtime import logs
-from tenure.runtime.errors import AuthenticationError, Unavailable, UsageError
+from tenure.runtime.errors import OTHER_RELEASE_HINT, AuthenticationError, Unavailable, UsageError
 from tenure.runtime.text import program
 from tenure.stores.connections import Connections, timeout_per_host
 from tenure.stores.providers.postgresql import epoch, schema, settings, take
@@ -127,10 +127,9 @@ class PostgresStore(Store):
                 )
         for name, is_current, has_outbox in installations:
             if is_current == b"f":
-                tables = ", ".join(f"{name.decode()}.{table}" for table in schema.TABLE_NAMES)
                 raise UsageError(
                     f"the tables in the schema {name.decode()} were created by an incompatible version of tenure",
-                    f"stop all processes and run DROP TABLE IF EXISTS {tables}, which deletes all leases and records",
+                    OTHER_RELEASE_HINT,
                 )
             if has_outbox == b"f":
                 self._create(schema.OUTBOX_SETUP, deadline)

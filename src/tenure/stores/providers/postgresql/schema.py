@@ -10,7 +10,10 @@ from tenure.stores.store import WAITING_LIST
 
 BATCH_PROCEDURE: Final = "tenure.tenure_batch_v3"
 TAKE_PROCEDURE: Final = "tenure.tenure_take_v3"
-"""The names include the schema version. Change it whenever the tables or routines change incompatibly."""
+"""The names include the schema version. Routines are only created with the tables, so a changed one needs a new name.
+
+Keep the old one too, because the previous release calls it during an upgrade, and looks for it after a rollback.
+"""
 
 _TABLES: Final = f"""\
 CREATE TABLE tenure.tenure_documents (
@@ -355,8 +358,6 @@ CREATE TABLE IF NOT EXISTS tenure.tenure_outbox (
     PRIMARY KEY (namespace, id)
 );
 """
-
-TABLE_NAMES: Final = ("tenure_documents", "tenure_database", "tenure_epoch", "tenure_outbox", "tenure_waiting")
 
 SETUP: Final = _TABLES + OUTBOX_SETUP + _TRUNCATE_TRIGGER + _FENCE + _BATCH + _TAKE
 
