@@ -1,6 +1,6 @@
 """One sample of each kind of job record, with every field set.
 
-``python -m tests.formats.job_samples`` adds new samples to ``jobs.json``.
+``python -m tests.formats`` adds new samples to ``jobs.json``.
 """
 
 from __future__ import annotations
@@ -101,16 +101,11 @@ SAMPLES: list[Stored] = [
 ]
 
 
+def samples() -> dict[str, str]:
+    return {type(sample).__name__: encode(sample).decode() for sample in SAMPLES}
+
+
 def stored() -> dict[str, list[str]]:
     """Return every stored sample by its kind, oldest first."""
     found: dict[str, list[str]] = json.loads(STORED.read_text())
     return found
-
-
-if __name__ == "__main__":
-    known = stored()
-    for sample in SAMPLES:
-        of_kind = known.setdefault(type(sample).__name__, [])
-        if (text := encode(sample).decode()) not in of_kind:
-            of_kind.append(text)
-    STORED.write_text(json.dumps(known, indent=0) + "\n")

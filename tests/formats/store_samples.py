@@ -1,10 +1,11 @@
 """Samples of what tenure keeps in a store or in the application's database, with every field set.
 
-``python -m tests.formats.store_samples`` adds new samples to ``stores.json``. Stored samples are never removed.
+``python -m tests.formats`` adds new samples to ``stores.json``. Stored samples are never removed.
 """
 
 from __future__ import annotations
 
+import hashlib
 import json
 import re
 import zlib
@@ -12,10 +13,14 @@ from pathlib import Path
 from typing import Any
 
 from tenure.core.backend import Loss
+from tenure.core.index import Position, Want
 from tenure.jobs.attempt import step_table
 from tenure.observe import history
-from tenure.stores.providers.postgresql import schema
+from tenure.stores.providers import _redis_script, redis, sqlite
+from tenure.stores.providers.postgresql import outbox, schema, take
+from tenure.stores.providers.postgresql.batch import RequestBatch
 from tenure.stores.rules import bodies as b
+from tenure.stores.store import Document, Read, Swap
 
 STORED = Path(__file__).with_name("stores.json")
 WRITE_ID = "0a1b"
@@ -87,12 +92,32 @@ def tables(sql: str) -> dict[str, str]:
     return {found[1]: found[0] for found in re.finditer(definition, text)}
 
 
+def digest_of_code(text: str) -> str:
+    """Return a digest of SQL or Lua, without its comments and layout."""
+    return hashlib.sha256(" ".join(re.sub(r"--.*", "", text).split()).encode()).hexdigest()[:16]
+
+
+def statements() -> dict[str, str]:
+    """Return what decides the layout of the data in each store. It may change, if other releases can still read it."""
+    document = Document("w2", b"value", token=7, wake="a2", fences=(5, 6), position=Position("q/", 5, 2, "list"))
+    requests: list[Read | Swap] = [Read("n/a"), Swap("r/b", "w1", document), Swap("r/c", "w1", None)]
+    return {
+        "requests to PostgreSQL": RequestBatch(requests).encoded.decode(),
+        "request for runs from PostgreSQL": take.encode([Want("list", (("q/", 5),), 2, 10, wait=True)]).decode(),
+        "insertion into the outbox": digest_of_code(outbox._INSERT),
+        "requests to Redis": "\n".join(redis._encoded(each).decode() for each in requests),
+        "script for Redis": digest_of_code(_redis_script.SCRIPT.decode()),
+        "table in SQLite": tables(sqlite.TABLE)["tenure_documents"],
+    }
+
+
 def samples() -> dict[str, str]:
     return {
         **{type(body).__name__: b.encode(body, WRITE_ID).decode() for body in BODIES},
         **tables(schema.SETUP),
         **tables(step_table.CREATE.format(table="tenure_steps")),
         **tables(history._SCHEMA),
+        **statements(),
     }
 
 
@@ -100,11 +125,3 @@ def stored() -> dict[str, list[str]]:
     """Return every stored sample by its kind, oldest first."""
     found: dict[str, list[str]] = json.loads(STORED.read_text())
     return found
-
-
-if __name__ == "__main__":
-    known = stored()
-    for kind, text in samples().items():
-        if text not in known.setdefault(kind, []):
-            known[kind].append(text)
-    STORED.write_text(json.dumps(known, indent=0) + "\n")

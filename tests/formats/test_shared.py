@@ -1,0 +1,57 @@
+"""Two releases compute the same names and hashes, and read each other's small records. See ``shared.json``."""
+
+from __future__ import annotations
+
+import json
+import re
+import zlib
+
+import pytest
+
+from tenure.core.values import Record
+from tenure.electors.reports import records as reports
+from tenure.jobs.model import values
+from tests.formats import fields
+from tests.formats.shared_samples import ARGUMENTS, ENTRY, HEADING, STEP_DOWN, samples, stored
+from tests.support.project_files import ROOT
+
+pytestmark = [pytest.mark.quick, pytest.mark.shows("R8")]
+
+
+def test_stored_samples_do_not_change() -> None:
+    then, now = stored(), samples()
+    changed = {name: now.get(name, "(missing)") for name in then}
+    assert changed == then, "other releases depend on this: see 'Change a format' in docs/contributing.md"
+    assert not now.keys() - then.keys(), "run 'python -m tests.formats' to store the new samples"
+
+
+def test_fields_of_every_stored_kind_are_described() -> None:
+    sources = "".join(path.read_text() for path in (ROOT / "src" / "tenure").rglob("*.py"))
+    converted = set(re.findall(r"= Codec\(([A-Z_]\w+)", sources))
+    assert converted
+    assert not converted - {kind.__name__ for kind in fields.KINDS.values()}, "add them to KINDS in fields.py"
+
+
+def stored_report(*more_lines: str) -> list[reports.ElectionEntry]:
+    heading, line = stored()["election report"]
+    value = f"{heading}\n".encode() + zlib.compress("".join([*more_lines, line]).encode())
+    report = reports.ElectionReport.of(b"key", Record(value, 1, None))
+    assert report is not None
+    assert report.heading == HEADING
+    return list(report.entries(HEADING.at))
+
+
+def test_stored_election_report_is_read() -> None:
+    assert stored_report() == [ENTRY]
+
+
+def test_entry_of_an_unknown_kind_hides_no_other_election() -> None:
+    assert stored_report('{"name":"new","kind":"later"}\n') == [ENTRY]
+
+
+def test_stored_requests_to_step_down_are_read() -> None:
+    assert reports.step_downs_in(Record(stored()["requests to step down"].encode(), 1, None)) == [STEP_DOWN]
+
+
+def test_stored_arguments_are_read() -> None:
+    assert list(map(repr, values.unpack(json.loads(stored()["arguments of a run"])))) == list(map(repr, ARGUMENTS))
