@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import contextlib
 import threading
 from collections import deque
 from collections.abc import Callable
@@ -153,7 +154,8 @@ async def run_in_pool(workers: ThreadPool, job: Job, on_cancel: Job | None = Non
     """Run ``job`` on a pool thread and wait for it to finish. ``job`` must not raise.
 
     Args:
-        on_cancel: called if this task is cancelled while the job is running.
+        on_cancel: called if this task is cancelled while the job is running. If it raises, the wait ends with that
+            exception, and the job goes on by itself.
 
     Returns:
         True if this task was cancelled while the job was running. The caller must then propagate the cancellation.
@@ -172,7 +174,9 @@ async def run_in_pool(workers: ThreadPool, job: Job, on_cancel: Job | None = Non
             try:
                 job()
             finally:
-                loop.call_soon_threadsafe(done.set_result, None)
+                # If nobody waits any longer, the loop may be closed.
+                with contextlib.suppress(RuntimeError):
+                    loop.call_soon_threadsafe(done.set_result, None)
 
     workers.submit(run)
     cancelled = False

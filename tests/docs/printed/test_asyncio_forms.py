@@ -53,6 +53,22 @@ async def consume():
         await asyncio.to_thread(WORK)
         tenure.heartbeat()
 """
+# Many consumers log every error and go on.
+CATCH_ALL = """
+import logging
+
+def batch():
+    WORK()
+    tenure.heartbeat()
+
+@tenure.aio.leader(coordinator, "consumer", timeout=60)
+async def consume():
+    while True:
+        try:
+            {step}
+        except Exception:
+            logging.exception("The batch has failed")
+"""
 TASK_GROUP = """
 import itertools
 
@@ -79,6 +95,13 @@ FORMS = [
         Form("repeated-TaskGroup", "WORK", text=TASK_GROUP.format(pause=1, batches="range(100)")),
         marks=[pytest.mark.shows("Q4"), NEEDS_TASK_GROUP],
     ),
+]
+
+CATCH_ALL_FORMS = [
+    Form(
+        "in-the-task", "WORK", text=CATCH_ALL.format(step="await asyncio.to_thread(WORK); tenure.heartbeat()"), work_s=3
+    ),
+    Form("in-the-thread", "WORK", text=CATCH_ALL.format(step="await asyncio.to_thread(batch)"), work_s=3),
 ]
 
 
@@ -116,4 +139,12 @@ def rollout(trial: Trial) -> None:
 def test_form(world: World, form: Form, fault: Fault) -> None:
     world.work_s = form.work_s
     fault(Trial(world, form, 1))
+    check_rounds(world)
+
+
+@pytest.mark.shows("R6")
+@pytest.mark.parametrize("form", CATCH_ALL_FORMS, ids=lambda form: form.name)
+def test_heartbeat_stops_a_loop_that_catches_every_exception(world: World, form: Form) -> None:
+    world.work_s = form.work_s
+    rollout(Trial(world, form, 1))
     check_rounds(world)

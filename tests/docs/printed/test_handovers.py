@@ -52,6 +52,14 @@ THREADS = """
         await asyncio.to_thread(batch)
         tenure.heartbeat()
 """
+CATCH_ALL = """
+    while True:
+        try:
+            await asyncio.to_thread(batch)
+            tenure.heartbeat()
+        except Exception:
+            logging.exception("The batch has failed")
+"""
 
 
 @pytest.fixture(scope="module")
@@ -64,7 +72,8 @@ def server() -> Iterator[Redis]:
     "body",
     [
         pytest.param(CONSUMER, id="redis.asyncio", marks=pytest.mark.shows("Q1")),
-        pytest.param(THREADS, id="to_thread", marks=pytest.mark.shows("Q2")),
+        pytest.param(THREADS, id="to_thread", marks=[pytest.mark.shows("Q2"), pytest.mark.campaign]),
+        pytest.param(CATCH_ALL, id="catch-all", marks=pytest.mark.shows("R6")),
     ],
 )
 @pytest.mark.parametrize("handovers", [2, pytest.param(20, marks=[pytest.mark.campaign, pytest.mark.timeout(900)])])

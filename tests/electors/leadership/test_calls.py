@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import math
 import sys
@@ -182,11 +183,11 @@ def test_when_a_call_is_stopped_if_that_is_asked_at_100(
 
 @pytest.mark.shows("Q1", "Q2")
 @pytest.mark.parametrize(
-    ("batch_s", "timeout", "ended_by", "handover_s"),
-    [(7, 60, "NotLeaderError", 7), (50, 60, "NotLeaderError", 50), (7, None, "CancelledError", 1)],
+    ("batch_s", "timeout", "handover_s"),
+    [(7, 60, 7), (50, 60, 50), (7, None, 1)],
 )
 def test_endless_coroutine_stops_at_its_next_heartbeat_or_is_cancelled(
-    service: Service, batch_s: int, timeout: int | None, ended_by: str, handover_s: int
+    service: Service, batch_s: int, timeout: int | None, handover_s: int
 ) -> None:
     endings = []
 
@@ -202,7 +203,7 @@ def test_endless_coroutine_stops_at_its_next_heartbeat_or_is_cancelled(
     second = Replica(service, consume)
     first.close()
     service.wait(55)
-    assert (endings, round(second.times[0] - first.times[0])) == ([ended_by], handover_s)
+    assert (endings, round(second.times[0] - first.times[0])) == (["CancelledError"], handover_s)
 
 
 @BOTH_TOOLS
@@ -283,14 +284,37 @@ def test_loop_that_swallows_the_error_of_a_child_task_is_still_cancelled(service
     assert second.runner.is_leader
 
 
-def test_loop_that_swallows_the_error_of_a_heartbeat_is_cancelled_before_its_timeout(service: Service) -> None:
-    async def work() -> None:
+@pytest.mark.shows("R6")
+@BOTH_TOOLS
+@pytest.mark.parametrize(("pause", "in_child_task"), [(None, False), (None, True), (1, False)])
+def test_loop_that_catches_every_exception_begins_no_further_step(
+    service: Service, tool: str, pause: int | None, in_child_task: bool
+) -> None:
+    steps = []
+
+    async def loop() -> None:
         while True:
-            try:
+            with contextlib.suppress(Exception):
+                steps.append(service.timeline.now)
                 await asyncio.sleep(20)
                 tenure.heartbeat()
-            except Exception:
-                await asyncio.sleep(30)
+
+    first = Replica(service, (lambda: asyncio.gather(loop())) if in_child_task else loop, tool, pause=pause, timeout=60)
+    first.close()
+    second = Replica(service, consume, tool, pause=pause, timeout=60)
+    assert problems_during(service, 25) == {""}
+    assert len(steps) == 1
+    assert second.times[0] >= steps[0] + 20
+
+
+def test_loop_that_swallows_even_the_cancellation_of_a_heartbeat_is_cancelled_before_its_timeout(
+    service: Service,
+) -> None:
+    async def work() -> None:
+        with contextlib.suppress(asyncio.CancelledError):
+            await asyncio.sleep(20)
+            tenure.heartbeat()
+        await asyncio.sleep(30)
 
     first = Replica(service, work, timeout=60)
     second = Replica(service, consume)
@@ -299,10 +323,24 @@ def test_loop_that_swallows_the_error_of_a_heartbeat_is_cancelled_before_its_tim
     assert round(second.times[0] - first.times[0]) == 30
 
 
-def test_loop_that_catches_the_error_of_each_heartbeat_cannot_block_its_event_loop(service: Service) -> None:
+def test_children_of_a_repeated_call_each_finish_their_step(service: Service) -> None:
+    finished = []
+
+    async def child(step_s: int) -> None:
+        await asyncio.sleep(step_s)
+        finished.append(step_s)
+        tenure.heartbeat()
+
+    Replica(service, lambda: asyncio.gather(child(15), child(25), return_exceptions=True), pause=1, timeout=60).close()
+    second = Replica(service, consume)
+    service.wait(30)
+    assert (finished, second.runner.is_leader) == ([15, 25], True)
+
+
+def test_task_that_catches_the_error_of_each_heartbeat_cannot_block_its_event_loop(service: Service) -> None:
     errors: list[Exception] = []
 
-    async def work() -> None:
+    async def left_behind() -> None:
         while len(errors) < 1000:
             try:
                 tenure.heartbeat()
@@ -310,10 +348,44 @@ def test_loop_that_catches_the_error_of_each_heartbeat_cannot_block_its_event_lo
             except Exception as error:
                 errors.append(error)
 
-    Replica(service, work).close()
-    second = Replica(service, consume)
-    service.wait(2)
-    assert (len(errors), second.runner.is_leader) == (REFUSED_HEARTBEATS_MAX, True)
+    Replica(service, in_turn(lambda: asyncio.gather(fail(), left_behind()), consume))
+    service.wait(5)
+    assert len(errors) == REFUSED_HEARTBEATS_MAX
+
+
+@pytest.mark.shows("R7")
+@BOTH_TOOLS
+@pytest.mark.parametrize("closes_after_s", [5, 30])
+def test_call_that_has_timed_out_does_not_delay_closing(service: Service, tool: str, closes_after_s: int) -> None:
+    async def work() -> None:
+        try:
+            await asyncio.sleep(3600)
+        finally:
+            await asyncio.sleep(3600)
+
+    replica = Replica(service, work, tool, pause=1, timeout=20)
+    service.wait(closes_after_s)
+    closing = replica.process.spawn(replica.runner.close())
+    service.wait(max(20 - closes_after_s, 0) + 3)
+    assert closing.done()
+
+
+@pytest.mark.shows("R7")
+def test_closing_waits_a_minute_for_a_call_that_has_lost_its_lease_without_hanging(service: Service) -> None:
+    async def work() -> None:
+        try:
+            await consume()
+        finally:
+            await asyncio.sleep(3600)
+
+    replica = Replica(service, work)
+    replica.process.freeze(15)
+    service.wait(20)
+    closing = replica.process.spawn(replica.runner.close())
+    service.wait(50)
+    assert not closing.done()
+    service.wait(10)
+    assert closing.done()
 
 
 @pytest.mark.shows("Q4")
@@ -325,7 +397,7 @@ def test_heartbeat_that_raises_for_a_handover_is_no_failure_however_it_is_wrappe
     async def work() -> None:
         try:
             await consume()
-        except tenure.NotLeaderError as error:
+        except (tenure.NotLeaderError, asyncio.CancelledError) as error:
             raise RuntimeError("unhandled errors in a TaskGroup") from error
 
     replicas = [Replica(service, work, tool, pause=pause) for _ in range(5)]

@@ -2,6 +2,28 @@
 
 A *repeated* function is called again and again, and each call succeeds by returning. An *endless* one must not return
 until it is told to, so its success is inferred from its heartbeats. Both leaders and supervisors follow these rules.
+
+At a planned handover, the lease is released when the call has ended, so the call must end between two of its steps.
+Each rule for stopping it answers an incident:
+
+1. A call is stopped at a heartbeat, and cancelled only as a last resort. Cancelling it at once left a thread of
+   ``asyncio.to_thread`` running beside the successor, and before Python 3.12, ``asyncio.wait_for`` swallowed the
+   cancellation, so that a Redis consumer ignored most SIGTERMs. See ``stop_times``.
+2. A repeated call may first finish. Otherwise, work that takes longer than the time between two deployments, or than
+   the life of a recycled worker, never completed. See ``stop_times``.
+3. A coroutine is stopped with ``CancelledError``. A consumer that logged every ``Exception`` and went on swallowed
+   ``NotLeaderError``, and the last resort then hit it in the middle of a later batch. See ``_refuse_heartbeat``.
+4. A heartbeat in a child task also cancels an endless function. ``asyncio.gather`` left the other loops running beside
+   the successor. See ``_refuse_heartbeat``.
+5. A call whose heartbeat was refused has neither failed nor succeeded, whatever it does with the error. A ``TaskGroup``
+   wrapped it, and so three deployments raised an alarm. See ``was_stopped``.
+
+Two more rules apply to a call that has lost its lease:
+
+6. A task that keeps ignoring ``NotLeaderError`` is cancelled. Such a loop never reached an ``await`` again, and blocked
+   its event loop. See ``heartbeat``.
+7. A shutdown does not wait for a call that hangs. The health check advised a restart, and SIGTERM then waited for that
+   very call. See ``abandon``.
 """
 
 from __future__ import annotations
@@ -15,7 +37,6 @@ import weakref
 from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
-from functools import partial
 from types import FrameType
 from typing import Final, NamedTuple, NoReturn
 
@@ -37,8 +58,7 @@ LATE_AFTER_S: Final = 600.0
 CHECK_EVERY_S: Final = 1.0
 # How long a call gets to return, or to send a heartbeat, at a planned handover. See ``stop_times``.
 STOP_AFTER_S: Final = 10.0
-# A loop that catches the error of its heartbeat may never reach an ``await`` again, where it could be cancelled. So
-# after this many, a task's heartbeat raises CancelledError.
+# How often a call's tasks get NotLeaderError from a heartbeat, before they get CancelledError instead.
 REFUSED_HEARTBEATS_MAX: Final = 10
 
 
@@ -94,8 +114,7 @@ def stop_times(
 ) -> StopTimes:
     """Return when a call is stopped for a planned handover.
 
-    A cancellation is the last resort. It leaves a thread of ``asyncio.to_thread`` running beside the successor, and
-    before Python 3.12, ``asyncio.wait_for`` can swallow it. So it never interrupts a step that a ``timeout`` allows.
+    A cancellation is the last resort, so it never interrupts a step that a ``timeout`` allows.
 
     Args:
         is_closing: the work is ending in this process, as at a shutdown, and is not merely wanted elsewhere.
@@ -122,13 +141,12 @@ def stop_times(
     return StopTimes(raise_at, hung_at)
 
 
-class Stopping(enum.Enum):
-    """How far a planned handover has got with a call."""
+class _StopRequest(NamedTuple):
+    """A planned handover. ``cancel`` cancels a coroutine or sets a function's ``stop``, and does so only once."""
 
-    NOT_YET = enum.auto()
-    AT_NEXT_HEARTBEAT = enum.auto()
-    # A heartbeat has raised. The call may wrap that error in another, or swallow it.
-    STOPPED = enum.auto()
+    asked_at: float
+    is_closing: bool
+    cancel: Callable[[], object]
 
 
 class CallState(enum.Enum):
@@ -169,6 +187,7 @@ class WatchedCall:
         thread: the identifier of the thread that runs a blocking function, or None.
         hung_s: the limit that it has exceeded, or 0 while its ``state`` is ``WORKING``.
         unwanted_at: from when it should no longer be running, because its term is over.
+        is_abandoned: a shutdown no longer waits for it.
         returned_at: when the function returned or raised, or None while it runs.
         slots: the leases of the ``Limit`` objects that it has entered.
     """
@@ -189,8 +208,8 @@ class WatchedCall:
         self.hung_s = 0.0
         self.given_up_by: GivenUpBy | None = None
         self.listens = Listens.NOT_AT_ALL if rules.timeout_s is None else Listens.AT_HEARTBEATS
-        self.stopping = Stopping.NOT_YET
         self.unwanted_at = math.inf
+        self.is_abandoned = False
         self.returned_at: float | None = None
         self.slots: list[context.AnyLease] = []
         self.rules = rules
@@ -203,7 +222,8 @@ class WatchedCall:
         self._task = weakref.ref(task)
         self._clock = lease._state.owner.clock
         self._stop_timer: asyncio.TimerHandle | None = None
-        self._plan_cancellation: Callable[[], None] | None = None
+        self._stop_request: _StopRequest | None = None
+        self._refuses_heartbeats = False
         self._raised_at = math.inf
         self._refused_heartbeats = 0
         self._alive_until = -math.inf
@@ -216,8 +236,8 @@ class WatchedCall:
     def heartbeat(self) -> None:
         try:
             context.assert_leader(self.lease.name)
-            if self.stopping is not Stopping.NOT_YET:
-                self._stop_here()
+            if self._refuses_heartbeats:
+                self._refuse_heartbeat()
         except NotLeaderError as error:
             self._refused_heartbeats += 1
             if self._refused_heartbeats > REFUSED_HEARTBEATS_MAX and _current_task() is not None:
@@ -353,48 +373,72 @@ class WatchedCall:
 
     def overstayed_s(self, now: float) -> float:
         """Return how long it has kept running when it should have stopped, or a negative number. Thread-safe."""
-        may_finish_its_step = self.stopping is not Stopping.NOT_YET and self.rules.timeout_s is not None
+        may_finish_its_step = self._refuses_heartbeats and self.rules.timeout_s is not None
         return now - (self._raised_at if may_finish_its_step else self.unwanted_at)
+
+    @property
+    def was_stopped(self) -> bool:
+        """Whether a heartbeat has raised for a handover. The call may wrap that error in another, or swallow it."""
+        return self._raised_at < math.inf
+
+    @property
+    def is_closing(self) -> bool:
+        """Whether it has been asked to stop because its work is ending in this process. Thread-safe."""
+        request = self._stop_request
+        return request is not None and request.is_closing
 
     def ask_to_stop(self, cancel: Callable[[], object], *, is_closing: bool) -> None:
         """Stop the call for a planned handover, as ``stop_times`` says."""
         now = self._clock()
-        times = partial(
-            stop_times, self.rules, self.listens, is_closing=is_closing, asked_at=now, began_at=self.began_at
-        )
-        raise_at, cancel_at = times(heartbeat_at=self.heartbeat_at)
-
-        def plan_cancellation() -> None:
-            if self.returned_at is None:
-                latest = times(heartbeat_at=self.heartbeat_at, raised_at=self._raised_at)
-                self._stop_in(latest.cancel_at - self._clock(), cancel)
-
-        def stop_at_heartbeat() -> None:
-            self._plan_cancellation = plan_cancellation
-            if self.stopping is Stopping.NOT_YET:
-                self.stopping = Stopping.AT_NEXT_HEARTBEAT
-            plan_cancellation()
-
+        request = self._stop_request = _StopRequest(now, is_closing, cancel)
+        raise_at = self._stop_times(request).raise_at
         if self.rules.is_endless or is_closing:
             self.expect_end(raise_at - now)
         if raise_at < math.inf:
-            self._stop_in(raise_at - now, stop_at_heartbeat)
+            self._stop_in(raise_at - now, self._begin_refusing)
         else:
-            self._stop_in(cancel_at - now, cancel)
+            self._plan_cancellation()
 
-    def _stop_here(self) -> NoReturn:
-        is_first = self.stopping is not Stopping.STOPPED
-        self.stopping = Stopping.STOPPED
-        self._raised_at = min(self._raised_at, self._clock())
-        if is_first and (plan_cancellation := self._plan_cancellation) is not None:
-            call_loop(self._loop, plan_cancellation)
+    def _stop_times(self, request: _StopRequest) -> StopTimes:
+        return stop_times(
+            self.rules,
+            self.listens,
+            is_closing=request.is_closing,
+            asked_at=request.asked_at,
+            began_at=self.began_at,
+            heartbeat_at=self.heartbeat_at,
+            raised_at=self._raised_at,
+        )
+
+    def _begin_refusing(self) -> None:
+        self._refuses_heartbeats = True
+        self._plan_cancellation()
+
+    def _plan_cancellation(self) -> None:
+        if self._stop_request is not None and self.returned_at is None:
+            cancel_at = self._stop_times(self._stop_request).cancel_at
+            self._stop_in(cancel_at - self._clock(), self._stop_request.cancel)
+
+    def _refuse_heartbeat(self) -> NoReturn:
+        """End the call for a handover, on whichever thread or task has sent the heartbeat."""
+        is_first = not self.was_stopped
+        if is_first:
+            self._raised_at = self._clock()
+            call_loop(self._loop, self._plan_cancellation)
         task, own_task = _current_task(), self._task()
-        is_child_task = task is not None and task.get_loop() is self._loop and task is not own_task
-        was_cancelled_at_once = self.listens is Listens.NOT_AT_ALL
-        if self.rules.is_endless and is_first and is_child_task and not was_cancelled_at_once and own_task is not None:
-            # A ``TaskGroup`` would cancel the other loops now, but ``gather`` would leave them running for good. The
-            # cancellation that ``stop_times`` has planned still follows, because this one may be swallowed.
-            own_task.cancel()
+        if task is not None and task is own_task:
+            raise asyncio.CancelledError
+        # The children of a repeated call get an ordinary error. A ``TaskGroup`` would take a cancelled child for a
+        # finished one, and cancelling the whole call would interrupt the steps of the others.
+        if self.rules.is_endless and self.thread is None:
+            is_child_task = task is not None and task.get_loop() is self._loop
+            was_cancelled_at_once = self.listens is Listens.NOT_AT_ALL
+            if is_child_task and is_first and not was_cancelled_at_once and own_task is not None:
+                # The cancellation that ``stop_times`` has planned still follows, because this one may be swallowed.
+                own_task.cancel()
+            # ``asyncio.to_thread`` passes this on to the coroutine, which has ignored the thread's first error.
+            if is_child_task or not is_first:
+                raise asyncio.CancelledError
         raise NotLeaderError(f"the lease {self.lease.name!r} is being handed over", "let this error end the call")
 
     def _stop_in(self, delay_s: float, step: Callable[[], object]) -> None:
@@ -404,6 +448,17 @@ class WatchedCall:
             self._stop_timer = self._loop.call_later(delay_s, step)
         else:
             step()
+
+    def abandon(self) -> None:
+        """Cancel a coroutine once more, or stop waiting for a blocking function's thread. Thread-safe."""
+        self.is_abandoned = True
+        # The thread may wake up and rely on the time that the lease had left, so a release must not end that time.
+        self.lease._state.free_early = False
+        call_loop(self._loop, self._cancel_task)
+
+    def _cancel_task(self) -> None:
+        if self.returned_at is None and (task := self._task()) is not None:
+            task.cancel()
 
     def note_return(self) -> None:
         """Thread-safe. The pause counts from here, even if the event loop learns of it later."""
@@ -421,7 +476,7 @@ class WatchedCall:
         self.set_hung(0.0)
         if self._stop_timer is not None:
             self._stop_timer.cancel()
-        self._plan_cancellation = None
+        self._stop_request = None
         # A success that the watchdog has just found must not be reported after the failure.
         self._on_success = None
 
@@ -452,6 +507,8 @@ def heartbeat() -> None:
     Raises:
         NotLeaderError: the lease has been lost. Also if the work is being handed over and the call has had its time,
             unless the function has a ``stop``, and in a task or thread that an earlier call has left behind.
+        asyncio.CancelledError: takes its place when a coroutine is handed over, so that ``except Exception`` does not
+            begin another step. Clean up in ``finally``, which works for both.
     """
     call = current_call.get()
     if call is not None:

@@ -208,7 +208,8 @@ class BlockingService(ServiceOwner[S]):
     def close(self, *, wait: bool = True) -> None:
         """Stop the work, and release its leases once it has returned. Closing twice is harmless.
 
-        In a forked child this does not affect the parent.
+        This does not wait for a call that hangs and has lost its lease, as after a ``timeout``. In a forked child, it
+        does not affect the parent.
 
         Args:
             wait: wait for the release. It is ignored in the work, in a callback and on an I/O thread, where waiting
@@ -262,7 +263,8 @@ async def on_thread(
     """Call a blocking function under ``lease``, and return its result or raise its exception.
 
     A function that has started cannot be cancelled, so a cancellation only calls ``on_cancel``, and the caller must
-    check afterwards whether to go on. It may never return, so it no longer counts toward the limit of the pool.
+    check afterwards whether to go on. It may never return, so it no longer counts toward the limit of the pool. Only
+    the cancellation of an abandoned call ends the wait.
 
     Raises RuntimeError if no thread could be started.
     """
@@ -273,13 +275,13 @@ async def on_thread(
     value: T | None = None
     error: BaseException | None = None
     is_cancelled = False
+    watched = inner.get(current_call)
+    if watched is not None and watched.lease is not lease:
+        watched = None
 
     def call() -> None:
         nonlocal value, error
         _thread.callers = inner.get(_callers, ())
-        watched = inner.get(current_call)
-        if watched is not None and watched.lease is not lease:
-            watched = None
         if watched is not None:
             watched.thread = threading.get_ident()
         try:
@@ -298,6 +300,8 @@ async def on_thread(
             threads.change_limit(1)
         if on_cancel is not None:
             on_cancel()
+        if watched is not None and watched.is_abandoned:
+            raise asyncio.CancelledError
 
     if await run_in_pool(threads, call, cancel):
         threads.change_limit(-1)
