@@ -168,6 +168,7 @@ def test_static_group_becomes_managed(
 
 
 @pytest.mark.campaign
+@pytest.mark.shows("R9")
 def test_members_of_a_static_group_are_lost(group: Group, operator: Operator, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tenure.health.backend.MISSING_MARGIN_S", 0.0)
     first, second, third, new, _ = group.addresses
@@ -176,9 +177,10 @@ def test_members_of_a_static_group_are_lost(group: Group, operator: Operator, mo
     group.fleet.kill(third)
     advice = operator.sees(f"members remove {named(third)}")
     (advice,) = [line for line in advice.splitlines() if f"members remove {named(third)}" in line]
+    assert advice.index("members remove") < advice.index("members add"), "operations.md removes a dead node first"
+    operator.follow("backend._missing_voters: members remove", advice)
     group.static(new, peers=[first, second])
     operator.follow("backend._missing_voters: members add", advice, HOST_PORT=named(new))
-    operator.follow("backend._missing_voters: members remove", advice)
     operator.sees("no problems")
 
     group.fleet.kill(second, new)

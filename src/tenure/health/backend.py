@@ -189,8 +189,8 @@ def _missing_voters(group: GroupFacts) -> Iterator[_Found]:
                 continue
             if not group.wanted_voters:
                 remedy = (
-                    f"if it is permanently lost, start a new node, and run '{program()} members add HOST:PORT' "
-                    f"and '{program()} members remove {address}'"
+                    f"if it is permanently lost, run '{program()} members remove {address}', and then start a new "
+                    f"node and run '{program()} members add HOST:PORT'"
                 )
             elif group.spares:
                 remedy = "search the Raft leader's log for group.step_failed to see why no spare has replaced it"

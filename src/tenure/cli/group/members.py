@@ -111,6 +111,7 @@ Add a node to a static Raft group. Start the node first, with an empty data dire
 the current members in --peers. The node copies the log, and becomes a member once it has caught up.
 Only one membership change can be in progress at a time.
 
+To replace a dead node, remove it first. Otherwise the majority grows while it is still missing.
 Add only nodes that stay. A replica that is scaled away later should remain a client, because each
 missing member counts against the quorum. A managed group (--discover) chooses its own voters.
 """,
