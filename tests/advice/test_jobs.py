@@ -9,6 +9,7 @@ from datetime import datetime
 import pytest
 
 import tenure
+from tenure.jobs import Run
 from tenure.jobs.model.records import Cursor, Skip
 from tenure.jobs.model.times import run_id
 from tenure.jobs.storage import JobStorage
@@ -45,6 +46,29 @@ def test_runs_have_failed(
     for selection in ("--failed", "--prefix sec"):
         question = operator.run(f"jobs cancel mail {selection}", 2)
         assert "second" in operator.follow("job_runs.cancel: jobs list", question, "", 1)
+
+
+@pytest.mark.shows("R9")
+@pytest.mark.parametrize("id_format", ["{day}:{customer}", "{customer}:{day}"])
+def test_command_for_the_children_of_a_second_attempt_lists_one_night_or_says_that_it_cannot(
+    shop: tenure.Coordinator, operator: Operator, id_format: str
+) -> None:
+    mail = tenure.job(shop, "mail")(lambda run: None)
+
+    @tenure.job(shop, "mails", backoff=(0.01, 0.01))
+    def mails(run: Run) -> None:
+        mail.submit_many((id_format.format(day=run.id, customer=each),) for each in ("ada", "bob"))
+        assert run.attempt > 1
+
+    days = ("monday", "tuesday")
+    mails.submit_many((day,) for day in days)
+    with mails:
+        eventually(lambda: all(shop.jobs.run("mails", day).state == "done" for day in days), WITHIN_S)
+    shown = operator.run("jobs show mails tuesday")
+    listed = operator.follow("jobs._children_text: jobs list --state", shown, "", None)
+    is_exact = id_format.startswith("{day}")
+    assert listed.count("tuesday") == 2
+    assert ("monday" in listed, "also cover 2 runs" in shown) == (not is_exact, not is_exact)
 
 
 def test_lists_pile_up_behind_a_paused_job(

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 _program = "tenure"
 
 
@@ -19,3 +21,11 @@ def set_program(name: str) -> None:
 def plural(count: int, noun: str) -> str:
     """Return a count with a regular noun, such as ``1 run`` or ``2 runs``."""
     return f"1 {noun}" if count == 1 else f"{count} {noun}s"
+
+
+def common_prefix(prefix: str, texts: Iterable[str]) -> str:
+    """Return the longest start of ``prefix`` with which all ``texts`` start too."""
+    for text in texts:
+        while not text.startswith(prefix):
+            prefix = prefix[:-1]
+    return prefix

@@ -180,8 +180,10 @@ def outcome(run: Run) -> None:
 
 
 @pytest.mark.shows("Q22")
-@pytest.mark.parametrize(("id", "prefix"), [("{run}:{customer}", "a:"), ("{customer}@{run}", "")])
-def test_children_are_counted_whatever_their_ids(tenure_fake: FakeCoordinator, id: str, prefix: str) -> None:
+@pytest.mark.parametrize(("id", "prefix", "others"), [("{run}:{customer}", "a:", 1), ("{customer}@{run}", "", 4)])
+def test_children_are_counted_whatever_their_ids(
+    tenure_fake: FakeCoordinator, id: str, prefix: str, others: int
+) -> None:
     mail = tenure.job(tenure_fake, "mail")(outcome)
     customers = ("ada", "bad", "eve")
     parent = parent_of(tenure_fake, mail, lambda run: [id.format(run=run.id, customer=each) for each in customers])
@@ -189,7 +191,7 @@ def test_children_are_counted_whatever_their_ids(tenure_fake: FakeCoordinator, i
     parent.run("b")
     mail.submit("a:single")
     work(mail)
-    assert children(tenure_fake) == [Children("mail", prefix, {"failed": 1, "done": 2}, True, 0, 0)]
+    assert children(tenure_fake) == [Children("mail", prefix, {"failed": 1, "done": 2}, True, 0, 0, others)]
 
 
 def test_children_of_an_attempt_that_crashed_are_counted(tenure_fake: FakeCoordinator) -> None:
@@ -203,7 +205,7 @@ def test_children_of_an_attempt_that_crashed_are_counted(tenure_fake: FakeCoordi
 
     crash(parent)
     work(parent)
-    assert children(tenure_fake) == [Children("mail", "", {"ready": 2}, True, 0, 0)]
+    assert children(tenure_fake) == [Children("mail", "", {"ready": 2}, True, 0, 0, 0)]
 
 
 @pytest.mark.parametrize(("read_max", "complete"), [(3, True), (2, False)])

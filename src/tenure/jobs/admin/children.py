@@ -29,6 +29,7 @@ class Children:
         complete: false if the job has too many runs to read, so that the counts are lower limits.
         existing: how many ids were already in use, so that the parent submitted nothing for them.
         missing: how many children are not stored, usually because their retention has passed.
+        others: how many runs have the prefix too, but were not submitted by this parent.
     """
 
     job: str
@@ -37,6 +38,7 @@ class Children:
     complete: bool
     existing: int
     missing: int
+    others: int
 
     def notes(self) -> list[str]:
         """Return a sentence about each thing that the counts leave out."""
@@ -61,11 +63,20 @@ async def read_children(storage: JobStorage, parent: StoredRun) -> list[Children
 async def _count(storage: JobStorage, parent: StoredRun, job: str, submitted: Submitted) -> Children:
     # A parent that has not completed may have got further in its list than its record says.
     prefix = submitted.prefix if parent.state == "done" else ""
-    query = search.RunQuery(prefix, parent=parent.key)
-    survey = await search.survey(storage, job, query, 1, None, read_max=search.SURVEY_MAX)
+    survey = await _survey(storage, parent, job, prefix)
+    if not prefix and survey.shared_prefix and survey.page.complete:
+        # The record has no prefix for an unfinished parent, or after a second attempt, so use that of the children.
+        prefix = survey.shared_prefix
+        survey = await _survey(storage, parent, job, prefix)
     found = survey.counts
     counts = {state: found[state] for state in STATES if found[state]}
     # A crash can lose the parent's count of new runs, but not the runs.
     new = max(submitted.new, found.total())
     missing = new - found.total() if survey.page.complete else 0
-    return Children(job, prefix, counts, survey.page.complete, max(0, submitted.listed - new), missing)
+    existing = max(0, submitted.listed - new)
+    return Children(job, prefix, counts, survey.page.complete, existing, missing, survey.of_other_parents)
+
+
+async def _survey(storage: JobStorage, parent: StoredRun, job: str, prefix: str) -> search.CountedRuns:
+    query = search.RunQuery(prefix, parent=parent.key)
+    return await search.survey(storage, job, query, 1, None, read_max=search.SURVEY_MAX)

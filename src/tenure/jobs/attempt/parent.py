@@ -29,6 +29,7 @@ from tenure.jobs.model.records import StoredRun, Submitted
 from tenure.jobs.model.times import ms_of
 from tenure.jobs.storage import JobStorage
 from tenure.runtime import logs
+from tenure.runtime.text import common_prefix
 
 log = logs.Logger(__name__)
 
@@ -144,18 +145,11 @@ def note_submitted(storage: JobStorage, runs: Sequence[StoredRun], new: int) -> 
         before = submitted.get(job) or Submitted(prefix=ids[0][:PREFIX_MAX_CHARACTERS])
         claim.listed[job] = claim.listed.get(job, 0) + len(runs)
         # An earlier attempt may have submitted other ids without saving them.
-        prefix = _common_prefix(before.prefix, ids) if parent.run.work.attempt <= 1 else ""
+        prefix = common_prefix(before.prefix, ids) if parent.run.work.attempt <= 1 else ""
         claim.run.submitted = {
             **submitted,
             job: Submitted(max(before.listed, claim.listed[job]), before.new + new, prefix),
         }
-
-
-def _common_prefix(prefix: str, ids: Sequence[str]) -> str:
-    for id in ids:
-        while not id.startswith(prefix):
-            prefix = prefix[:-1]
-    return prefix
 
 
 def note_list_advanced(storage: JobStorage, batch_size: int) -> None:
