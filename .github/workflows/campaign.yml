@@ -1,5 +1,5 @@
-# The campaign tier, the time limits and the tests of scale. Each run explores new seeds, and prints the commands that
-# reproduce its failures.
+# The campaign tier, the time limits, the tests of scale and the newest dependencies. Each run explores new seeds, and
+# prints the commands that reproduce its failures.
 name: Campaign
 
 on:
@@ -78,3 +78,23 @@ jobs:
           init-shell: none
       - run: .ci/install-tools "$RUNNER_TEMP/tools" docker && echo "$RUNNER_TEMP/tools/bin" >>"$GITHUB_PATH"
       - run: python -m pip install tox && tox -e campaign -- --only platforms
+
+  # Every other job uses the pinned versions, so this one shows what an upstream release would break.
+  newest:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 150
+    container:
+      image: python:3.11-bookworm
+      options: --privileged --init
+    env:
+      REQUIRED_STORES: postgresql pgbouncer redis valkey etcd kubernetes consul mysql mariadb zookeeper mongodb dynamodb
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
+        with:
+          init-shell: none
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: python -m pip install tox && tox -e constraints && git --no-pager diff --unified=0
+      - run: .ci/run

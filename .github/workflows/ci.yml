@@ -1,14 +1,21 @@
-# The quick and full tiers of tests. See docs/testing.md.
+# The quick and full tiers of tests. A pull request only runs the quick tier. The rest runs on main, on request, and for
+# a tag, whose release workflow calls this one. See docs/testing.md.
 name: CI
 
 on:
   push:
     branches: [main]
   pull_request:
+  workflow_dispatch:
   workflow_call:
 
 permissions:
   contents: read
+
+# A new commit cancels the run of the previous one.
+concurrency:
+  group: ci-${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: true
 
 jobs:
   quick:
@@ -20,7 +27,7 @@ jobs:
         include:
           - { machine: macos-15, python: "3.13" }
     runs-on: ${{ matrix.machine }}
-    timeout-minutes: 20
+    timeout-minutes: 45
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
@@ -31,13 +38,16 @@ jobs:
       - run: python -m pip install tox && tox -e py
       # Signals, forks, threads and the compiled modules differ most between Python versions and systems.
       - run: tox -e py --skip-pkg-install -- --tier full tests/core tests/runtime tests/electors tests/ext
+        if: github.event_name != 'pull_request'
       # So does the cancellation of a coroutine.
       - run: tox -e py --skip-pkg-install -- --tier full tests/docs/printed/test_asyncio_forms.py
-        if: runner.os == 'Linux'
+        if: github.event_name != 'pull_request' && runner.os == 'Linux'
 
   full:
+    if: github.event_name != 'pull_request'
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    # About twice the longest run so far, because this job gates a release.
+    timeout-minutes: 150
     container:
       # The fault tests need privileges to create network namespaces, and an init process to reap what they kill.
       image: python:3.11-bookworm
@@ -56,8 +66,9 @@ jobs:
 
   # This job needs the runner's Docker engine, so it cannot run in a container.
   rollout:
+    if: github.event_name != 'pull_request'
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 90
     env:
       REQUIRED_STORES: docker
     steps:
@@ -74,12 +85,13 @@ jobs:
       - run: python -m pip install tox && tox -e full -- tests/system/platforms
 
   store:
+    if: github.event_name != 'pull_request'
     strategy:
       fail-fast: false
       matrix:
         store: [consul, mysql, mariadb, zookeeper, mongodb, dynamodb]
     runs-on: ubuntu-24.04
-    timeout-minutes: 20
+    timeout-minutes: 45
     container:
       image: python:3.11-bookworm
       options: --init

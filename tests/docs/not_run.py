@@ -6,6 +6,8 @@ NOT_RUN = {
         "python -m venv .venv ",
         "python -m pip install ",
         "pip install '.[",
+        "tox -e constraints",
+        "tox --recreate",
     ),
     "would run the tests inside a test": ("python -m pytest ", "python -m tests.simulation "),
 }

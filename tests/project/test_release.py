@@ -9,6 +9,8 @@ import sys
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
 
 from tests.docs.support_terminals import needs
 from tests.support.project_files import ROOT, files, read
@@ -23,6 +25,22 @@ def test_workflows_pass_actionlint() -> None:
     assert workflows
     checked = subprocess.run(["actionlint", *workflows], cwd=ROOT, capture_output=True, text=True, check=False)
     assert checked.returncode == 0, checked.stdout + checked.stderr
+
+
+@pytest.mark.quick
+def test_constraints_pin_every_dependency_of_the_tests_and_have_only_versions() -> None:
+    tomllib = pytest.importorskip("tomllib")
+    groups = tomllib.loads(read("pyproject.toml"))["dependency-groups"]
+    pinned_groups = {
+        "tests/constraints.txt": ("test", "integrations", "full", "coverage", "docs", "types", "lint", "bench"),
+        "tests/constraints-oldest.txt": ("oldest",),
+    }
+    for path, names in pinned_groups.items():
+        lines = read(path).splitlines()
+        assert [line for line in lines if not re.fullmatch(r"[\w.-]+==[\w.]+( ; .+)?", line)] == []
+        pinned = {Requirement(line).name for line in lines}
+        wanted = {Requirement(each).name for name in names for each in groups[name] if isinstance(each, str)}
+        assert set(map(canonicalize_name, wanted)) <= pinned, "run: tox -e constraints"
 
 
 def prepare(directory: Path, tag: str, heading: str) -> subprocess.CompletedProcess[str]:
