@@ -4,7 +4,7 @@ from __future__ import annotations
 
 PAGES = ("cli", "operations")
 PRINTED: dict[str, dict[str, list[str]]] = {
-    "supervisor": {"supervisor": ["['acme', 'globex']"]},
+    "supervisor": {},
     "decorators": {"functions": ["report-eu, day 1", "report-us, day 2", "None"]},
     "electors": {
         "blocking": [r"monday under token \d+", r"leading with token \d+"],

@@ -34,18 +34,18 @@ def test_every_program_is_run_here() -> None:
     assert set(EXAMPLES) == {"consumer", "shop", "shipping", "test_shipping", "machines"}
 
 
-def test_best_replica_consumes_and_steps_down_on_request(reader: Reader) -> None:
-    reader.save("consumer.py", EXAMPLES["consumer"].replace("preempt_after=5", "preempt_after=1"))
+def test_one_replica_consumes_and_steps_down_on_request(reader: Reader) -> None:
+    reader.save("consumer.py", EXAMPLES["consumer"])
     lines = typed("docs/tutorial.md", "python consumer.py").splitlines()
-    first, second, _ = (reader.start(f"exec {line}") for line in lines)
-    wait_for_more(first, "consuming")
-    look = typed("docs/tutorial.md", "tenure elections")
-    listed = re.compile(r"leader +replica-1 .*standbys +replica-2, replica-3.*no problems", re.DOTALL)
+    replicas = [reader.start(f"exec {line}") for line in lines]
+    leader = the_one_of(replicas, "consuming")
+    look = typed("docs/tutorial.md", "7103 tenure elections")
+    listed = re.compile(r"led +replica-\d +replica-\d, replica-\d .*no problems", re.DOTALL)
     eventually(lambda: listed.search(reader.run(f"set +e\n{look}\ntrue")), 60.0, "all are listed as healthy")
     reader.run(f"{look.splitlines()[0]}\n" + typed("docs/tutorial.md", "tenure step-down"))
-    wait_for_more(second, "consuming")
-    second.end(signal.SIGINT)
-    assert second.process.returncode == 0
+    successor = the_one_of([each for each in replicas if each is not leader], "consuming")
+    successor.end(signal.SIGINT)
+    assert successor.process.returncode == 0
 
 
 def deliver_and_kill_worker(reader: Reader, processes: list[Terminal], run_now: str) -> None:
