@@ -6,6 +6,7 @@ NOT_RUN = {
         "python -m venv .venv ",
         "python -m pip install ",
         "pip install '.[",
+        "python3 -m venv /opt/shop/venv ",
         "tox -e constraints",
         "tox --recreate",
     ),

@@ -23,7 +23,8 @@ from tests.docs.support_terminals import Reader, needs, ports_of
 from tests.support.nodes import NodeGroup
 from tests.support.project_files import ROOT, files, read
 
-UNITS = files("deploy", suffixes=(".service",))
+# test_plain_machines.py checks the unit of the example service, which starts gunicorn.
+UNITS = [name for name in files("deploy", suffixes=(".service",)) if not name.startswith("deploy/embedded/")]
 MANIFESTS = files("deploy/kubernetes", suffixes=(".yaml",))
 PROGRAM = "/opt/tenure/bin/tenure"
 

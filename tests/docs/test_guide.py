@@ -90,7 +90,7 @@ def test_service_runs_on_a_laptop(reader: Reader) -> None:
     needs("curl")
     replica = reader.start("exec env " + typed("docs/guide.md", "TENURE_SINGLE") + " --bind 127.0.0.1:7102")
     wait_for_more(replica, "consumed a batch")
-    commands = typed("docs/guide.md", "curl").replace("8000", "7102").replace("curl", "curl --retry 9")
+    commands = typed("docs/guide.md", "curl -X POST").replace("8000", "7102").replace("curl", "curl --retry 9")
     eventually(lambda: "consumer" in reader.run(commands), 60, "the election is listed")
     eventually(lambda: "shipped order 17" in replica.printed(), 60, "the order is shipped")
     stop(replica)

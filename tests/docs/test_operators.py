@@ -56,7 +56,7 @@ def test_documented_commands_succeed(page: str, tmp_path: Path) -> None:
     data, old = tmp_path / "tenure-data", tmp_path / "old"
     with Operator(tmp_path) as operator:
         for _ in range(3):
-            operator.type(typed("docs/setups.md", "tenure node").strip(), again=True)
+            operator.type(typed("docs/deployment.md", "tenure node --peers").strip(), again=True)
         operator.wait_for_a_leader()
         for line in lines:
             # Perform the steps that the page describes in prose before this command.

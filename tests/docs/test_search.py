@@ -43,7 +43,7 @@ PAGES = {
     "autoscaling": "guide",
     "discovery": "embedded",
     "rollout": "guide",
-    "upgrade": "jobs/restores",
+    "upgrade": "guide",
 }
 FIRST_RESULT = "return document.querySelector('ul.search li a')?.href"
 MENU = "return [...document.querySelectorAll('.sidebar-tree a')].map(link => link.getAttribute('href'))"
