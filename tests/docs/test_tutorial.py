@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.docs.markdown import examples, typed
-from tests.docs.support_terminals import Reader, Terminal, the_one_of, wait_for_more
+from tests.docs.support_terminals import Reader, Terminal, the_one_of
 from tests.support import eventually
 from tests.support.nodes import free_ports
 
