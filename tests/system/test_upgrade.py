@@ -1,0 +1,78 @@
+"""``tests.system.upgrade`` passes for two builds of the same code, and fails if one of them is incompatible."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+import zipfile
+from importlib import metadata
+from pathlib import Path
+
+import pytest
+
+import tenure
+from bench.report import ROOT
+from tests.support.postgres import find_programs
+from tests.support.required import library
+
+pytestmark = [pytest.mark.campaign, pytest.mark.timeout(1200), pytest.mark.shows("R8")]
+
+
+@pytest.fixture(autouse=True)
+def _postgresql() -> None:
+    library("postgresql", "psycopg")
+    find_programs()
+
+
+def upgrade(*arguments: str) -> tuple[int, str]:
+    command = [sys.executable, "-m", "tests.system.upgrade", *arguments]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    return done.returncode, done.stdout + done.stderr
+
+
+def wheel_of_this_release(directory: Path, module: str = "", added_line: str = "") -> str:
+    """Pack the installed package, which needs neither git nor a compiler. A line can be added to one module."""
+    package = directory / "content" / "tenure"
+    shutil.copytree(Path(tenure.__file__).parent, package, ignore=shutil.ignore_patterns("__pycache__"))
+    if module:
+        source = (package / module).read_text()
+        assert f"\n{added_line.partition(' ')[0]}: Final" in source
+        (package / module).write_text(f"{source}{added_line}\n")
+    version = metadata.version("tenure")
+    wheel = shutil.make_archive(str(directory / "tenure"), "zip", package.parent)
+    with zipfile.ZipFile(wheel, "a") as archive:
+        archive.writestr(f"tenure-{version}.dist-info/METADATA", f"Name: tenure\nVersion: {version}\n")
+    return str(Path(wheel).rename(directory / f"tenure-{version}.whl"))
+
+
+def test_upgrade_from_the_same_code_passes(tmp_path: Path) -> None:
+    """A source archive has no revision to build, so there the earlier release is a wheel."""
+    has_revisions = (ROOT / ".git").exists() and shutil.which("git")
+    status, output = upgrade("HEAD" if has_revisions else wheel_of_this_release(tmp_path))
+    assert status == 0, output
+    assert output.count("orders were shipped") == 2
+
+
+@pytest.mark.parametrize(
+    ("backend", "module", "added_line", "symptom"),
+    [
+        ("raft", "cluster/net/self_signed.py", '_BINDING_PREFIX = b"other:"', "different secrets"),
+        ("postgresql", "stores/rules/names.py", 'NAMES = "other/"', "had two holders at once"),
+        ("postgresql", "electors/reports/records.py", "FORMAT = 0", "elections lacks the error of replica a (new)"),
+    ],
+    ids=["handshake", "names-of-leases", "election-reports"],
+)
+def test_incompatible_release_fails(backend: str, module: str, added_line: str, symptom: str, tmp_path: Path) -> None:
+    status, output = upgrade(wheel_of_this_release(tmp_path, module, added_line), "--only", backend)
+    progress, _, failure = output.partition("FAILED")
+    assert status == 1, output
+    # The old release works by itself.
+    assert "upgrading replica a" in progress, output
+    assert symptom in failure, output
+
+
+def test_unknown_revision_is_explained() -> None:
+    status, output = upgrade("no-such-revision")
+    assert status == 2
+    assert "pass a wheel" in output

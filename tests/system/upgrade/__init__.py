@@ -1,0 +1,1 @@
+"""Runs an earlier release beside this one, through a rolling upgrade and a rollback."""
