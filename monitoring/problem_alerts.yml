@@ -21,28 +21,47 @@ groups:
           problem:tenure_problems:max{kind="failed"}
           or 0 * last_over_time(problem:tenure_problems:max{kind="failed"}[30m])
 
-      # A job without a worker is also overdue, which needs no second alert.
+      # One fault can take turns among several kinds, as when a call first hangs and then fails. A label that changes
+      # would restart an alert's delay each time, so the alerts are about subjects.
+      - record: subject:tenure_problems:any
+        expr: max without (kind) (problem:tenure_problems:max)
+
+      - record: subject:tenure_problems:urgent
+        expr: max without (kind) (problem:tenure_problems:urgent)
+
+      - record: subject:tenure_problems:failed
+        expr: max without (kind) (problem:tenure_problems:max{kind="failed"})
+
+      - record: subject:tenure_problems:minor
+        expr: max without (kind) (problem:tenure_problems:max{kind!="failed"} unless problem:tenure_problems:urgent)
+
+      # A lesser problem in between does not restart the delay, if the subject was urgent for five of the last ten minutes.
       - alert: TenureUrgentProblem
         expr: >-
-          problem:tenure_problems:urgent{kind!="overdue"}
-          or on (job, area, subject) problem:tenure_problems:urgent
+          subject:tenure_problems:urgent
+          or subject:tenure_problems:any
+          and last_over_time(subject:tenure_problems:urgent[2m])
+          and count_over_time(subject:tenure_problems:urgent[10m:10s]) >= 30
         for: 2m
         labels: {severity: page}
         annotations:
-          summary: 'The {{ $labels.area }} {{ $labels.subject }} has the problem {{ $labels.kind }}.'
+          summary: 'The {{ $labels.area }} {{ $labels.subject }} has an urgent problem, which "tenure health" describes.'
           runbook: docs/monitoring.md#tenureurgentproblem
 
+      # An urgent problem in between does not restart the delay.
       - alert: TenureProblem
-        expr: problem:tenure_problems:max{kind!="failed"} unless problem:tenure_problems:urgent
+        expr: subject:tenure_problems:any and last_over_time(subject:tenure_problems:minor[3m])
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: 'The {{ $labels.area }} {{ $labels.subject }} has the problem {{ $labels.kind }}.'
+          summary: 'The {{ $labels.area }} {{ $labels.subject }} has a problem, which "tenure health" describes.'
           runbook: docs/monitoring.md#tenureproblem
 
-      # The longer delay lets the next run of a frequent schedule succeed.
+      # The longer delay lets the next run of a frequent schedule succeed. An urgent problem in between does not restart it.
       - alert: TenureJobFailed
-        expr: problem:tenure_problems:failed == 1
+        expr: >-
+          subject:tenure_problems:failed
+          or subject:tenure_problems:urgent and last_over_time(subject:tenure_problems:failed[3m])
         for: 5m
         labels: {severity: page}
         annotations:

@@ -31,14 +31,50 @@ tests:
       - expr: *firing
         eval_time: 20m
         exp_samples:
-          - {labels: '{alertname="TenureJobFailed", subject="rates", kind="failed"}', value: 1}
+          - {labels: '{alertname="TenureJobFailed", subject="rates"}', value: 1}
           - {labels: '{alertname="TenureJobFailsOften", subject="flaky", kind="failed"}', value: 1}
-          - {labels: '{alertname="TenureUrgentProblem", subject="backup", kind="no_worker"}', value: 1}
-          - {labels: '{alertname="TenureUrgentProblem", subject="index", kind="overdue"}', value: 1}
-          - {labels: '{alertname="TenureUrgentProblem", subject="poll", kind="dead"}', value: 1}
-          - {labels: '{alertname="TenureProblem", subject="b:1", kind="voter_missing"}', value: 1}
+          - {labels: '{alertname="TenureUrgentProblem", subject="backup"}', value: 1}
+          - {labels: '{alertname="TenureUrgentProblem", subject="index"}', value: 1}
+          - {labels: '{alertname="TenureUrgentProblem", subject="poll"}', value: 1}
+          - {labels: '{alertname="TenureProblem", subject="b:1"}', value: 1}
       - expr: *firing
         eval_time: 45m
+        exp_samples: []
+
+  - name: subjects whose problems take turns, so that no kind lasts for an alert's delay
+    interval: 1m
+    input_series:
+      - {series: 'tenure_health_checked{job="web"}', values: 1x30}
+      - {series: 'tenure_problems{job="web", area="election", subject="poll", kind="hung"}', values: &odd 1 stale 1 stale 1 stale 1 stale 1 stale 1 stale 1 stale 1 stale}
+      - {series: 'tenure_problems{job="web", area="election", subject="poll", kind="failing"}', values: &even stale 1 stale 1 stale 1 stale 1 stale 1 stale 1 stale 1 stale 1}
+      - {series: 'tenure_problems{job="web", area="job", subject="mail", kind="retrying"}', values: *odd}
+      - {series: 'tenure_problems{job="web", area="job", subject="mail", kind="too_long"}', values: *even}
+      - {series: 'tenure_problems{job="web", area="job", subject="rates", kind="failed"}', values: 1 1 1 stale 1 1 1 stale 1 1 1 stale 1 1 1 stale}
+      - {series: 'tenure_problems{job="web", area="job", subject="rates", kind="overdue"}', values: _ _ _ 1 stale _ _ 1 stale _ _ 1 stale _ _ 1}
+      - {series: 'tenure_problems{job="web", area="election", subject="index", kind="unserved"}', values: 1 1 stale 1 1 stale 1 1 stale 1 1 stale 1 1 stale 1}
+      - {series: 'tenure_problems{job="web", area="election", subject="index", kind="flapping"}', values: stale _ 1 stale _ 1 stale _ 1 stale _ 1 stale _ 1 stale}
+    promql_expr_test:
+      - expr: &delayed count without (alertstate, severity, job, area) (ALERTS{alertstate="firing", kind=""})
+        eval_time: 2m
+        exp_samples: [{labels: '{alertname="TenureUrgentProblem", subject="poll"}', value: 1}]
+      - expr: *delayed
+        eval_time: 14m
+        exp_samples:
+          - {labels: '{alertname="TenureUrgentProblem", subject="poll"}', value: 1}
+          - {labels: '{alertname="TenureUrgentProblem", subject="index"}', value: 1}
+          - {labels: '{alertname="TenureProblem", subject="index"}', value: 1}
+          - {labels: '{alertname="TenureProblem", subject="mail"}', value: 1}
+          - {labels: '{alertname="TenureJobFailed", subject="rates"}', value: 1}
+
+  - name: brief urgent problems do not turn a lasting ticket into a page
+    interval: 1m
+    input_series:
+      - {series: 'tenure_health_checked{job="web"}', values: 1x30}
+      - {series: 'tenure_problems{job="web", area="job", subject="mail", kind="in_doubt"}', values: 1x30}
+      - {series: 'tenure_problems{job="web", area="job", subject="mail", kind="overdue"}', values: _x5 1 1 stale _ _ 1 1 stale}
+    promql_expr_test:
+      - expr: count_over_time(ALERTS{alertstate="firing", severity="page"}[20m])
+        eval_time: 20m
         exp_samples: []
 
   - name: the health check has no result, and later the dashboard is down

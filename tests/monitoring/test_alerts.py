@@ -5,6 +5,8 @@ These tests need the ``promtool`` and ``prometheus`` executables.
 
 from __future__ import annotations
 
+import http.server
+import itertools
 import re
 import subprocess
 import threading
@@ -19,7 +21,10 @@ import tenure
 import tenure.observe
 from tenure.cluster.replica import metrics
 from tenure.core.holder_metrics import NAME_GAUGES
+from tenure.core.problems import problem
+from tenure.core.values import moment
 from tenure.health.backend import BACKEND_KINDS
+from tenure.health.metrics import problem_gauges
 from tenure.jobs.admin.health import PROBLEM_KINDS
 from tenure.observe.metrics import COUNTERS, HISTOGRAMS
 from tests.cluster.support_metrics import MeteredGroup
@@ -210,3 +215,34 @@ def test_problem_alerts_and_panels_work_on_a_store(tmp_path: Path) -> None:
             eventually(lambda: all(map(server.query, JOB_QUERIES)), 60.0, "every panel has data")
             page.close()
             eventually(lambda: server.alerts() == {("TenureHealthUnknown", "")}, 60.0, "the dashboard is down")
+
+
+def test_subject_whose_problems_take_turns_raises_one_alert(tmp_path: Path) -> None:
+    needs("prometheus")
+    turns = itertools.cycle([("hung", "retrying"), ("failing", "too_long")])
+
+    class Page(http.server.BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            urgent, minor = next(turns)
+            found = [problem("election", "poll", urgent, moment(0), ""), problem("job", "mail", minor, moment(0), "")]
+            self.send_response(200)
+            self.send_header("Content-Type", "text/plain; version=0.0.4")
+            self.end_headers()
+            self.wfile.write(problem_gauges(found).encode())
+
+    # Each kind lasts for one scrape, which takes a second.
+    rules = re.sub(r"for: \d+m", "for: 4s", read(PROBLEM_RULES))
+    with http.server.HTTPServer(("127.0.0.1", 0), Page) as page:
+        thread = threading.Thread(target=page.serve_forever)
+        thread.start()
+        try:
+            with prometheus(tmp_path, [f"127.0.0.1:{page.server_port}"], rules, PAGE) as server:
+
+                def firing() -> list[tuple[str, str]]:
+                    found = server.query('ALERTS{alertstate="firing", subject!=""}')
+                    return sorted((each["metric"]["severity"], each["metric"]["subject"]) for each in found)
+
+                eventually(lambda: firing() == [("page", "poll"), ("ticket", "mail")], 60.0, "a page and a ticket")
+        finally:
+            page.shutdown()
+            thread.join()
