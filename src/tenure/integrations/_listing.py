@@ -143,7 +143,7 @@ class SchedulerListing:
         except Exception as error:
             if not self._coordinator.closed:
                 cause = None if isinstance(error, CoordinationError) else error
-                log.info("job.retry name=%s error=%s", self._owner, error, exc_info=cause)
+                log.log(logs.retry_level(error), "job.retry name=%s error=%s", self._owner, error, exc_info=cause)
 
     async def _update(self, lease: Lease) -> None:
         storage = self._storage

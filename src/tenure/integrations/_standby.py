@@ -8,6 +8,7 @@ from tenure._coordinator import Coordinator
 from tenure.electors.leadership.latch import LeaderLatch
 from tenure.integrations._listing import TIMEOUT_S, SchedulerListing
 from tenure.runtime import logs
+from tenure.runtime.errors import CoordinationError
 
 log = logs.Logger(__name__)
 
@@ -41,7 +42,8 @@ class StandbyCheck:
             try:
                 self._report(self._neglected())
             except Exception as error:
-                log.info("job.retry name=%s error=%s", self._name, error)
+                cause = None if isinstance(error, CoordinationError) else error
+                log.log(logs.retry_level(error), "job.retry name=%s error=%s", self._name, error, exc_info=cause)
         latch._service.warn(self._message)
 
     def _neglected(self) -> set[str]:

@@ -8,7 +8,6 @@ from __future__ import annotations
 import re
 import threading
 from collections.abc import Iterator
-from contextlib import suppress
 from datetime import datetime, timezone
 from functools import partial
 from hashlib import sha256
@@ -26,6 +25,7 @@ from tenure.integrations._standby import StandbyCheck
 from tenure.runtime import logs
 from tenure.runtime.errors import CoordinationError, LeaseLostError
 from tenure.runtime.extras import extra
+from tenure.runtime.masking import describe
 from tenure.runtime.threads import DaemonThread
 
 with extra("celery"):
@@ -269,9 +269,15 @@ class Scheduler(beat.Scheduler):
     def _entries(self, listed: list[str]) -> Iterator[SchedulerEntry]:
         for entry in list(self.schedule.values()):
             next_run = None
-            # Custom schedule classes may not implement ``remaining_estimate``.
-            with suppress(Exception):
+            try:
                 next_run = datetime.now(timezone.utc) + entry.schedule.remaining_estimate(entry.last_run_at)
+            except Exception as error:
+                # Custom schedule classes may not implement ``remaining_estimate``.
+                log.warning_once(
+                    "job.next_run_unknown name=%s error=%s hint=the health check cannot tell when it is overdue",
+                    entry.name,
+                    describe(error),
+                )
             yield SchedulerEntry(
                 entry.name, repr(entry.schedule).strip("<>"), next_run, partial(self._send, entry, advance=False)
             )

@@ -164,6 +164,17 @@ def test_a_thousand_latches_are_one_record_one_watcher_and_a_few_listings(fleet:
     asyncio.run(main())
 
 
+def test_an_unreadable_entry_is_logged_and_hides_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
+    logged = list[object]()
+    monkeypatch.setattr(reports, "log_unreadable", logged.append)
+    broken: Any = "many"
+    entries = [reports.ElectionEntry("a", "latch", active=broken), reports.ElectionEntry("b", "latch")]
+    heading = reports.Heading(reports.FORMAT, 1.0)
+    _, _, body = without_loop(reports.encoded(heading, entries)).partition(b"\n")
+    assert [each.name for each in reports.ElectionReport(b"key", 1, heading, body).entries(1.0)] == ["b"]
+    assert len(logged) == 1
+
+
 def test_a_report_that_is_too_large_loses_details_before_elections() -> None:
     randomness = random.Random(1)
 
