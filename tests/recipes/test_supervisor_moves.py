@@ -6,14 +6,17 @@ import asyncio
 import uuid
 from collections import Counter
 from collections.abc import Iterator
+from functools import partial
 from typing import Any, NamedTuple
 from unittest.mock import Mock
 
 import pytest
 
 import tenure
+from tenure.electors.reports.status import forget_election
+from tenure.electors.reports.unfinished_keys import list_unfinished_keys
 from tenure.health.elections import check_elections
-from tenure.recipes.supervision import service
+from tenure.recipes.supervision import first_calls, service
 from tenure.recipes.supervision.placement import LISTED_AT_REST, KeySurvey
 from tenure.recipes.supervision.process_list import FAILING_KEYS_MAX
 from tests.simulation.elections.worker import hang_for
@@ -549,3 +552,80 @@ def test_a_process_at_rest_rarely_lists_the_leases(fleet: Service) -> None:
 def test_the_load_of_surveys_does_not_grow_with_keys_or_processes() -> None:
     for keys, processes in [(10_000, 3), (10_000, 40), (100_000, 1000)]:
         assert keys * processes / KeySurvey(size=keys).interval_s(processes, is_moving=False) <= LISTED_AT_REST
+
+
+def unfinished_keys(fleet: Service) -> list[str]:
+    return sorted(each.key for each in fleet.do(list_unfinished_keys(fleet.coordinator._requests("problems"))))
+
+
+def start_restarting(fleet: Service, keys: list[str], crash_s: float, *, keeps_host: bool, number: int = 0) -> None:
+    """Start a process that the key "big" kills, and that is then replaced."""
+
+    async def work(key: str) -> None:
+        if key == "big":
+            await asyncio.sleep(crash_s)
+            process.kill()
+            restart = partial(start_restarting, fleet, keys, crash_s, keeps_host=keeps_host, number=number + 1)
+            fleet.timeline.at(3, restart)
+
+    node_id = f"web:{number}" if keeps_host else f"web-{number}:1"
+    process = fleet.start(node_id, keys, work, pause=30, refresh=5, late_after=150)
+
+
+@pytest.mark.parametrize(
+    ("crash_s", "keeps_host", "within_s"),
+    [(0.1, True, 90), (20, True, 180), (140, True, 640), (0.1, False, 270)],
+    ids=["at once", "after 20 s", "after minutes", "on a new host each time"],
+)
+def test_a_key_that_kills_its_process_is_named_until_it_is_removed(
+    fleet: Service, crash_s: float, keeps_host: bool, within_s: int
+) -> None:
+    keys = ["acme", "big", "globex"]
+    start_restarting(fleet, keys, crash_s, keeps_host=keeps_host)
+    fleet.wait(within_s)
+    for _ in range(26):
+        assert fleet.problems()["unserved"].startswith("The key 'big' is not served")
+        fleet.wait(5)
+    keys.remove("big")
+    fleet.wait(crash_s + first_calls.REMOVED_S + 30)
+    assert not fleet.problems()
+    assert not unfinished_keys(fleet)
+
+
+def test_kills_and_a_rollout_during_long_calls_are_no_problem_and_leave_no_records(fleet: Service) -> None:
+    async def work(key: str) -> None:
+        await asyncio.sleep(150)
+
+    options = {"pause": 600, "refresh": 5}
+    old = [fleet.start(f"web-{number}:1", 6, work, **options) for number in range(3)]
+    for number, process in enumerate(old):
+        fleet.wait(30)
+        process.kill()
+        fleet.start(f"web-{number}:2", 6, work, **options)
+    for _ in range(36):
+        fleet.wait(10)
+        assert not fleet.problems()
+    assert fleet.count_keys_called(360) == 6
+    assert not unfinished_keys(fleet)
+
+
+@pytest.mark.parametrize(
+    ("call_s", "recorded"), [(first_calls.SLOW_S - 1, 0), (first_calls.SLOW_S + 10, first_calls.SLOW_CALLS_MAX)]
+)
+def test_only_a_few_slow_first_calls_are_recorded(fleet: Service, call_s: float, recorded: int) -> None:
+    fleet.start("web", first_calls.SLOW_CALLS_MAX + 1, lambda key: asyncio.sleep(call_s))
+    counts = []
+    for _ in range(20):
+        fleet.wait(1)
+        counts.append(len(unfinished_keys(fleet)))
+    assert (max(counts), counts[-1]) == (recorded, 0)
+
+
+def test_forgetting_a_supervisor_deletes_the_records_of_its_keys(fleet: Service) -> None:
+    process = fleet.start("web", 1, lambda key: asyncio.sleep(60))
+    fleet.wait(10)
+    process.kill()
+    fleet.wait(40)
+    assert unfinished_keys(fleet) == ["0"]
+    fleet.do(forget_election(fleet.coordinator, "supervisor"))
+    assert not unfinished_keys(fleet)

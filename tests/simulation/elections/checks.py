@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -19,6 +20,7 @@ from tests.simulation.elections.script import (
     NAME,
     PAUSE_S,
     SICK,
+    SLOW_ERRORS,
     SLOW_FAILURE_S,
     TERMINATION_S,
     TIMEOUT_S,
@@ -29,6 +31,7 @@ from tests.simulation.elections.script import (
 )
 from tests.simulation.elections.worker import Entry
 from tests.simulation.violation import raise_violations
+from tests.support.project_files import read
 
 HEALTH_EVERY_S = 10.0
 # Work may pause for this long although no replica is sick.
@@ -61,6 +64,10 @@ STEADY_S = 30.0
 FLAPPING_TERMS, FLAPPING_S = 4, 600.0
 # The tolerance for the beginning and the end of such a problem.
 REPORTING_S = 15.0
+# An alert pages once every health check has had a problem of one of these kinds for this long.
+_RULES = read("monitoring/problem_alerts.yml")
+PAGING_KINDS = tuple("|".join(re.findall(r'kind=~"(.*?)"', _RULES)).split("|"))
+PAGE_AFTER_S = 60.0 * int(re.findall(r"alert: TenureUrgentProblem\n.*?for: (\d+)m", _RULES, re.DOTALL)[0])
 HISTOGRAM_S = (30, 60, 90, 180, 360, 720, 1440, math.inf)
 
 GREEN = "health is green"
@@ -77,6 +84,10 @@ class Health(NamedTuple):
     @classmethod
     def of(cls, at: float, problems: Sequence[Problem]) -> Health:
         return cls(at, [f"{each.kind}: {each.message}" for each in problems if each.subject == NAME])
+
+    @property
+    def is_urgent(self) -> bool:
+        return any(each.startswith(PAGING_KINDS) for each in self.problems)
 
 
 class Judge:
@@ -123,6 +134,7 @@ class Judge:
             self._crowded_out(),
             self._noticed_late(),
             self._unnoticed(),
+            self._unpaged(),
             self._unreported(),
             self._false_alarms(),
             self._moved_by_an_error(),
@@ -243,28 +255,56 @@ class Judge:
 
     def _unnoticed(self) -> Iterator[str]:
         """Each slot of a leader succeeds in time or is reported. An outage of the backend restarts that time."""
-        script = self.script
-        if script.kind == "supervisor":
+        if self.script.kind == "supervisor":
             return
-        # Two calls may have been interrupted just before they would have ended, or been late.
-        longest_s = max([script.call_s, *(min(script.attempt_s(each), script.timeout_s) for each in self._faults)])
-        if script.has_steps:
-            longest_s = max(longest_s, self._attempt_s)
-        allowed_s = self._late_s + 2 * longest_s + REPORTING_S
+        allowed_s = self._overdue_after_s()
         for now, problems in self.health:
             if now >= allowed_s and self._idle_slots(now - allowed_s, now + RESUMING_S):
                 self._counts["checks that a slot without a success is reported"] += 1
                 if not problems and not self._is_backend_down(now - allowed_s, now):
                     yield f"health is green at {now:.0f} s, although a slot has not succeeded for {allowed_s:.0f} s"
 
+    def _overdue_after_s(self) -> float:
+        """Return for how long a slot or a key may be without a success, whatever the cause."""
+        script = self.script
+        # Two calls may have been interrupted just before they would have ended, or been late.
+        longest_s = max([script.call_s, *(min(script.attempt_s(each), script.timeout_s) for each in self._faults)])
+        if script.has_steps:
+            longest_s = max(longest_s, self._attempt_s)
+        if script.kind == "supervisor":
+            # The call that was running when the trouble began is not recorded, and each takeover counts as calling.
+            return self._late_s + 3 * (longest_s + GAP_S) + REPORTING_S
+        return self._late_s + 2 * longest_s + REPORTING_S
+
+    def _unpaged(self) -> Iterator[str]:
+        """Work that stays undone wakes somebody. A ticket or a green moment restarts the alert's delay."""
+        allowed_s = self._overdue_after_s() + PAGE_AFTER_S
+        calm_at = 0.0
+        for health in self.health:
+            now = health.at
+            if not health.is_urgent:
+                calm_at = now
+            if now < allowed_s or self._is_backend_down(now - allowed_s, now):
+                continue
+            if self.script.kind == "supervisor":
+                is_undone = bool(self._undone(self._replicas, now - allowed_s, now + RESUMING_S + self.script.call_s))
+            else:
+                is_undone = self._idle_slots(now - allowed_s, now + RESUMING_S) > 0
+            if is_undone:
+                self._counts["checks that undone work pages"] += 1
+                if now - calm_at <= PAGE_AFTER_S:
+                    yield f"nobody is paged at {now:.0f} s, although work has not been done for {allowed_s:.0f} s"
+
     def _noticed_late(self) -> Iterator[str]:
         """Errors, hangs and quick crashes are reported sooner, unless something hides their cause."""
         script = self.script
         if not self._faults.difference([Condition.CRASHES_SLOWLY]) and script.has_steps:
             return
+        if self._faults == {Condition.KILLED_BY_ONE_KEY}:
+            return
         # A service whose only worker is being replaced has been stopped on purpose.
         hidden_s = HEALTH_EVERY_S if sum(script.workers) == 1 else 0.0
-        if self._faults.intersection((*HUNG, Condition.RAISES_SLOWLY)):
+        if self._faults.intersection((*HUNG, *SLOW_ERRORS)):
             # The time of a slow call is lost if its worker is replaced before the call has failed or is late.
             hidden_s = self._unnoticed_s
         for now, problems in self.health:
@@ -379,9 +419,11 @@ class Judge:
                     yield f"too many attempts: {name} was called {attempts} times in an outage of {seconds:.0f} s"
 
     def _restless(self) -> Iterator[str]:
-        """Keys that raise everywhere settle down. A timeout, a restart and an outage of the backend all end leases."""
+        """Keys that raise everywhere settle down. A timeout, a restart, a crash and an outage all end leases."""
         script = self.script
         if script.kind != "supervisor" or script.restarts or script.backend_outages:
+            return
+        if Condition.KILLED_BY_ONE_KEY in self._faults:
             return
         for phase in script.phases:
             keys = {each.name for each in self._failed_calls(phase)}
@@ -464,7 +506,8 @@ class Judge:
         """Return the beginnings of the calls that a shared outage has hit. Other phases have none."""
         if not phase.is_shared_outage:
             return []
-        keys = (BAD_KEY,) if phase.conditions[0] is Condition.RAISES_FOR_ONE_KEY else self.script.hung_keys
+        has_bad_key = phase.conditions[0] in (Condition.RAISES_FOR_ONE_KEY, Condition.KILLED_BY_ONE_KEY)
+        keys = (BAD_KEY,) if has_bad_key else self.script.hung_keys
         calls = [each for each in self._between(phase.began, phase.ended) if not each.done]
         return [each for each in calls if not keys or each.name.removeprefix(f"{NAME}/") in keys]
 

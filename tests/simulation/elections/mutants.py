@@ -16,7 +16,7 @@ from tenure.electors.leadership.loop import Leadership
 from tenure.electors.reports import progress
 from tenure.electors.reports.reporter import ElectionReporter
 from tenure.health import elections as health
-from tenure.recipes.supervision import failures, service
+from tenure.recipes.supervision import failures, first_calls, service
 from tenure.recipes.supervision.failures import CallFailures
 from tenure.recipes.supervision.placement import KeySurvey
 from tests.simulation.elections.run import play
@@ -24,6 +24,7 @@ from tests.simulation.mutant import LIVENESS, SAFETY, Mutant, Patch, patched, re
 
 STRANDED = LIVENESS + "a healthy replica could do"
 GREEN = LIVENESS + "health is green"
+UNPAGED = LIVENESS + "nobody is paged"
 FALSE_ALARM = LIVENESS + "a false alarm"
 LATE_START = SAFETY + "a call began on a lost lease"
 
@@ -154,6 +155,18 @@ MUTANTS = {
         patched(health, "NO_WORKER_S", 0.0), "stopped", FALSE_ALARM
     ),
     "only causes are reported": _mutant(patched(health, "_overdue", lambda *args: None), "silent", GREEN),
+    "slow first calls are not recorded": _mutant(patched(first_calls, "SLOW_S", math.inf), "killing", UNPAGED),
+    "no call is recorded before it begins": _mutant(
+        patched(first_calls, "is_crash_loop", lambda *args: False), "killing", UNPAGED
+    ),
+    "the record of a key that has succeeded stays": _mutant(
+        patched(first_calls.FirstCalls, "clear", lambda *args: asyncio.sleep(0)), "killing", FALSE_ALARM
+    ),
+    "a ticket hides that a slot is overdue": _mutant(
+        replaced(health, "_finding", lambda finding: lambda *args: health._flapping(*args) or finding(*args)),
+        "late-errors",
+        UNPAGED,
+    ),
     "every unfinished call is excused": _mutant(patched(progress, "EXCUSED_CALLS", 100), "silent", GREEN, seed=2),
     "only one unfinished call is excused": _mutant(
         patched(progress, "EXCUSED_CALLS", 1), "passes", FALSE_ALARM, seed=1

@@ -1,4 +1,4 @@
-"""Draws leaders whose trouble has no cause that tenure could name, and healthy ones that merely look like them."""
+"""Draws work whose trouble has no single cause that tenure could name, and healthy work that merely looks like it."""
 
 from __future__ import annotations
 
@@ -44,6 +44,27 @@ def draw_silent_script(seed: int) -> Script:
     if fault is Condition.HANGS:
         return _recycled(script, draw.choice((45, 80)))
     return replace(script, has_steps=True)
+
+
+def draw_killing_script(seed: int) -> Script:
+    """Draw a supervisor with one key whose call kills its process, at once or after minutes."""
+    draw = random.Random(f"killing {seed}")
+    workers = draw.choice(((1,), (1, 1), (2, 1), (1, 1, 1)))
+    script = in_form(healthy("supervisor", workers), is_endless=False, is_blocking=draw.random() < 0.3)
+    crash_s = draw.choice((0.1, 20.0, 20.0, 200.0))
+    script = replace(script, keys=4, pause_s=10.0, has_timeout=False, timeout_s=max(LATE_AFTER_S, 2 * crash_s))
+    seconds = script.timeout_s + 3 * crash_s + 300
+    return with_outage(replace(script, slow_crash_s=crash_s), Condition.KILLED_BY_ONE_KEY, seconds)
+
+
+def draw_late_errors_script(seed: int) -> Script:
+    """Draw requests that fail only after the timeout, so that the work is ``hung`` and ``failing`` in turn."""
+    draw = random.Random(f"late errors {seed}")
+    script = _draw_leader(draw, TROUBLE_S, is_endless=draw.random() < 0.6)
+    if draw.random() < 0.3:
+        script = replace(script, kind="supervisor", keys=3)
+    script = replace(script, has_timeout=True, timeout_s=60.0, slow_failure_s=draw.choice((70.0, 90.0, 130.0)))
+    return with_outage(script, Condition.RAISES_TOO_LATE, TROUBLE_S * 2 / 3)
 
 
 def draw_passes_script(seed: int) -> Script:

@@ -26,6 +26,8 @@ _SPECIAL = {
     "endless": contract.draw_endless_script,
     "silent": outcomes.draw_silent_script,
     "passes": outcomes.draw_passes_script,
+    "killing": outcomes.draw_killing_script,
+    "late-errors": outcomes.draw_late_errors_script,
     **SMALL_PROFILES,
 }
 PROFILES = (*KINDS, *_SPECIAL)

@@ -38,11 +38,15 @@ class Condition(enum.Enum):
     BLOCKED = "blocks its event loop"
     CRASHES = "crashes whenever it works"
     CRASHES_SLOWLY = "runs out of memory late in each call"
+    KILLED_BY_ONE_KEY = "runs out of memory in each call for one key"
+    RAISES_TOO_LATE = "raises only after the timeout, and cannot be cancelled"
     RETURNS = "returns from its endless function"
 
 
 WORKING = (Condition.HEALTHY, Condition.OTHER_KEYS)
 HUNG = (Condition.HANGS, Condition.HANGS_UNTIL_CANCELLED, Condition.STOPS_SLOWLY, Condition.BLOCKED)
+SLOW_ERRORS = (Condition.RAISES_SLOWLY, Condition.RAISES_TOO_LATE)
+SLOW_CRASHES = (Condition.CRASHES_SLOWLY, Condition.KILLED_BY_ONE_KEY)
 SICK = tuple(each for each in Condition if each not in (*WORKING, Condition.ABSENT))
 _ABOUT_KEYS = (Condition.OTHER_KEYS, Condition.RAISES_FOR_ONE_KEY)
 
@@ -85,6 +89,7 @@ class Script:
         hung_keys: if there are any, the calls for other keys never hang.
         call_s: how long a call takes to succeed.
         slow_failure_s: how long a call takes to raise slowly.
+        slow_crash_s: how long a call takes to run out of memory.
         is_endless: the function has its own loop, and sleeps for ``pause_s`` itself.
         heartbeat_comes_first: an endless function sends it before each call, and otherwise after.
         has_steps: a repeated call that is slow to succeed or to fail sends heartbeats meanwhile.
@@ -105,6 +110,7 @@ class Script:
     hung_keys: tuple[str, ...] = ()
     call_s: float = CALL_S
     slow_failure_s: float = SLOW_FAILURE_S
+    slow_crash_s: float = SLOW_CRASH_S
     is_endless: bool = False
     heartbeat_comes_first: bool = True
     has_steps: bool = False
@@ -134,10 +140,10 @@ class Script:
     def attempt_s(self, condition: Condition) -> float:
         """Return how long a call in this condition takes to fail or to time out."""
         timeout_s = self.timeout_s if self.has_timeout else math.inf
-        if condition is Condition.RAISES_SLOWLY:
+        if condition in SLOW_ERRORS:
             return min(self.slow_failure_s, timeout_s)
-        if condition is Condition.CRASHES_SLOWLY:
-            return SLOW_CRASH_S
+        if condition in SLOW_CRASHES:
+            return self.slow_crash_s
         return timeout_s if condition in HUNG else 0.0
 
     def phase_at(self, now: float) -> Phase:
@@ -171,7 +177,7 @@ class Script:
         lines += [f"{self.pause_s=} {self.timeout_s=} {self.hung_keys=} {self.call_s=} {self.slow_failure_s=}"]
         lines += [f"{self.error_every_s=} {self.backend_outages=} {self.restarts=} {self.freezes=}"]
         lines += [f"{self.is_endless=} {self.is_blocking=} {self.heartbeat_comes_first=} {self.ignores_stop_from=}"]
-        lines += [f"{self.step_downs=}"]
+        lines += [f"{self.step_downs=} {self.slow_crash_s=}"]
         lines += [f"{each.began:6.0f} s: {' | '.join(one.value for one in each.conditions)}" for each in self.phases]
         return "\n".join(lines).replace("self.", "")
 
@@ -192,8 +198,8 @@ def draw_script(kind: str, seed: int, *, changes: int = 4, long_s: float = 130.0
     draw = random.Random(f"{kind} {seed}")
     workers = tuple(draw.choice((1, 1, 2, 3, 4, 4)) for _ in range(draw.choice((2, 3, 3))))
     possible = [each for each in Condition if kind == "supervisor" or each not in _ABOUT_KEYS]
-    possible.remove(Condition.RETURNS)
-    possible.remove(Condition.CRASHES_SLOWLY)
+    for drawn_by_other_profiles in (Condition.RETURNS, Condition.RAISES_TOO_LATE, *SLOW_CRASHES):
+        possible.remove(drawn_by_other_profiles)
     conditions = [Condition.HEALTHY] * len(workers)
     if draw.random() < 0.3:
         conditions[draw.randrange(len(workers))] = Condition.ABSENT

@@ -79,22 +79,25 @@ class ProcessList:
             member = Participant(holder.node_id, str(said.get("replica")), bool(said.get("aside")), failing)
             self.members[str(said.get("member", holder.token))] = member
 
-    async def read_expiries(self) -> list[float]:
-        """Return when processes of this replica have vanished without leaving, on the coordinator's clock."""
+    async def read_expiries(self) -> tuple[list[float], list[float]]:
+        """Return when processes of this replica, and of any, vanished without leaving, on the coordinator's clock."""
         backend = self._coordinator._backend
         history = await self._coordinator.lease_history(self._name)
         backend_now = await backend_time(self._coordinator._requests("lease_history"))
         offset = self._coordinator.blocking.monotonic() - backend_now
         by_node_id = defaultdict[str, list[LeasePeriod]](list)
         for period in sorted(history, key=lambda each: each.token):
-            if replica_of(backend, period.node_id) == self._replica:
-                by_node_id[period.node_id].append(period)
-        expiries = []
+            by_node_id[period.node_id].append(period)
+        here: list[float] = []
+        anywhere: list[float] = []
         for node_id, periods in by_node_id.items():
             # A process that came back had only lost the backend. But a container may have had this process id before.
             crashes = _since_orderly_exit(periods) if node_id == self._node_id else periods[-1:]
-            expiries += [each.until.timestamp() + offset for each in crashes if each.end == "expired" and each.until]
-        return expiries
+            expiries = [each.until.timestamp() + offset for each in crashes if each.end == "expired" and each.until]
+            anywhere += expiries
+            if replica_of(backend, node_id) == self._replica:
+                here += expiries
+        return here, anywhere
 
     def others(self) -> list[Participant]:
         return [member for member_id, member in self.members.items() if member_id != self.id]

@@ -1,0 +1,105 @@
+"""The keys of a supervisor whose calls keep ending without an outcome, and from when that is a problem.
+
+A process that is killed by a call cannot report it. So the holder of a key writes a record while its first call is
+still running, and deletes it when a call has returned or raised. If the next holder finds the record, it adds its own
+call. A key that is being served has no record, however many keys there are.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from hashlib import sha256
+from typing import Final, NamedTuple
+
+from tenure.core.codec import MALFORMED, Codec
+from tenure.core.requests import Requests
+from tenure.core.values import Record
+from tenure.electors.reports.progress import EXCUSED_CALLS, Pace, SlotProgress, UnfinishedCall, overdue_at
+from tenure.electors.reports.records import UNFINISHED_KEYS, log_unreadable
+
+
+class UnfinishedKey(NamedTuple):
+    """A key that has been called ``since`` a time on the backend's clock, without an outcome.
+
+    Attributes:
+        token, began: the lease and the start of the latest call, which may still be running.
+        interrupted: the number of earlier calls.
+        longest: the longest of those. Each counts until the next one began, because nobody has recorded its end.
+        in_crash_loop: one of the calls was made by a replica that keeps crashing, and has been restarted ``since``.
+    """
+
+    supervisor: str
+    key: str
+    late_after: float
+    since: float
+    token: int
+    began: float
+    interrupted: int = 0
+    longest: tuple[UnfinishedCall, ...] = ()
+    in_crash_loop: bool = False
+
+    def followed_by(self, call: UnfinishedKey) -> UnfinishedKey:
+        """Add the first call of a later term."""
+        calls = sorted([*self.longest, self._latest_call(call.began)], key=lambda each: each.seconds)
+        return call._replace(
+            since=self.since,
+            interrupted=self.interrupted + 1,
+            longest=tuple(calls[-EXCUSED_CALLS:]),
+            in_crash_loop=self.in_crash_loop or call.in_crash_loop,
+        )
+
+    def is_problem(self, now: float) -> bool:
+        """Apply the rule for a slot of a leader. In a crash loop, there is no reason to wait for ``late_after``."""
+        if self.interrupted < EXCUSED_CALLS:
+            return False
+        progress = SlotProgress(0, unfinished=(*self.longest, self._latest_call(now)))
+        return self.in_crash_loop or now > overdue_at(progress, Pace(0.0, self.late_after), self.since)
+
+    def _latest_call(self, until: float) -> UnfinishedCall:
+        return UnfinishedCall(self.token, round(until - self.began))
+
+    def encoded(self) -> bytes:
+        return json.dumps(_CODEC.dump(self)).encode()
+
+
+_CODEC: Final = Codec(UnfinishedKey, check_types=True)
+
+
+def record_prefix(supervisor: str) -> bytes:
+    return UNFINISHED_KEYS + _hashed(supervisor) + b"/"
+
+
+def record_key(supervisor: str, key: str) -> bytes:
+    return record_prefix(supervisor) + _hashed(key)
+
+
+def _hashed(text: str) -> bytes:
+    """A name may be as long as the key of a record."""
+    return sha256(text.encode(errors="replace")).hexdigest()[:32].encode()
+
+
+def unfinished_key_in(record: Record | None) -> UnfinishedKey | None:
+    if record is None:
+        return None
+    try:
+        found: UnfinishedKey = _CODEC.load(json.loads(record.value))
+    except MALFORMED as error:
+        log_unreadable(error)
+        return None
+    return found
+
+
+async def list_unfinished_keys(requests: Requests, prefix: bytes = UNFINISHED_KEYS) -> list[UnfinishedKey]:
+    return [found for _, record in await requests.records(prefix) if (found := unfinished_key_in(record))]
+
+
+def describe_unfinished(keys: Sequence[UnfinishedKey]) -> str:
+    """Name the likely cause, which is the key that was present at the most interruptions."""
+    worst = min(keys, key=lambda each: (-each.interrupted, each.since, each.key))
+    others = f" In all, {len(keys)} keys are affected, and any of them may be the cause." if len(keys) > 1 else ""
+    return (
+        f"The key {worst.key!r:.60} is not served, because {worst.interrupted} calls in a row were interrupted.{others}"
+        " If its processes are killed, check their logs and the memory limit. If the calls hang, set a timeout. If they"
+        " are only long, raise late_after."
+    )
