@@ -14,13 +14,14 @@ from tenure.cluster.protocol.status import NodeStatus, Report
 from tenure.core.codec import _defaults
 from tenure.electors.candidates.roster import CandidateEntry
 from tenure.electors.leadership import failures
-from tenure.electors.reports import records
+from tenure.electors.reports import records, unfinished_keys
 from tests.formats import job_samples, store_samples
 
 KINDS: Final[dict[str, Any]] = {
     "report's heading": records.Heading,
     "report's entry": records.ElectionEntry,
     "request to step down": records.StepDown,
+    "unfinished key": unfinished_keys.UnfinishedKey,
     "candidate": CandidateEntry,
     "failures of a leader": failures._Stored,
     **{f"message {kind.__name__}": kind for kind in (Report, Offer, GroupView, NodeStatus)},

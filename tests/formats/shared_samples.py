@@ -46,6 +46,7 @@ from tenure.electors.leadership.backoff import Backoff
 from tenure.electors.leadership.failures import FailureRecord, TermMarker, update_failures
 from tenure.electors.options import ElectionOptions
 from tenure.electors.reports import records as reports
+from tenure.electors.reports import unfinished_keys
 from tenure.fencing import fenced_sql, gate
 from tenure.integrations import _startup
 from tenure.jobs.model import values
@@ -163,6 +164,7 @@ def elections() -> Samples:
     yield "election report", [heading.decode(), zlib.decompress(body).decode()]
     yield "requests to step down", reports.encoded_step_downs([STEP_DOWN]).decode()
     yield "keys of election reports", [each.decode() for each in (reports.PROCESSES, reports.PAST, reports.STEP_DOWNS)]
+    yield "key of an unfinished key's record", unfinished_keys.record_key("tenants", "acme").decode()
     yield "intervals of election reports", [reports.HEARTBEAT_S, reports.SILENT_S]
     yield "leases of candidates", [roster_name("consumer"), roster_name("x" * 255)]
     yield "key of the worker's version", WORKER_VERSION

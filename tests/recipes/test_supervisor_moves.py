@@ -193,8 +193,10 @@ def test_a_timeout_frees_the_slots_of_a_limit_but_not_a_lock(fleet: Service, tim
     start("sick", hang_with_a_lock)
     fleet.wait(1)
     start("healthy", lambda key: asyncio.sleep(0))
-    fleet.wait(80 + 4 * timeout)
-    assert fleet.served() == {"healthy": 12}
+    # After its wait, the sick process tries the rest of its share, so a check at a fixed time may come too late.
+    while fleet.served() != {"healthy": 12}:
+        assert fleet.timeline.now < 80 + 4 * timeout
+        fleet.wait(1)
     assert any(fleet.do(fleet.coordinator.state(f"lock/{key}")).leader for key in range(12))
 
 
@@ -577,6 +579,7 @@ def start_restarting(fleet: Service, keys: list[str], crash_s: float, *, keeps_h
     [(0.1, True, 90), (20, True, 180), (140, True, 640), (0.1, False, 270)],
     ids=["at once", "after 20 s", "after minutes", "on a new host each time"],
 )
+@pytest.mark.shows("R5")
 def test_a_key_that_kills_its_process_is_named_until_it_is_removed(
     fleet: Service, crash_s: float, keeps_host: bool, within_s: int
 ) -> None:
@@ -592,6 +595,7 @@ def test_a_key_that_kills_its_process_is_named_until_it_is_removed(
     assert not unfinished_keys(fleet)
 
 
+@pytest.mark.shows("R5")
 def test_kills_and_a_rollout_during_long_calls_are_no_problem_and_leave_no_records(fleet: Service) -> None:
     async def work(key: str) -> None:
         await asyncio.sleep(150)
