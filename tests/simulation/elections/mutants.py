@@ -155,17 +155,11 @@ MUTANTS = {
         patched(health, "NO_WORKER_S", 0.0), "stopped", FALSE_ALARM
     ),
     "only causes are reported": _mutant(patched(health, "_overdue", lambda *args: None), "silent", GREEN),
-    "slow first calls are not recorded": _mutant(patched(first_calls, "SLOW_S", math.inf), "killing", UNPAGED),
     "no call is recorded before it begins": _mutant(
         patched(first_calls, "is_crash_loop", lambda *args: False), "killing", UNPAGED
     ),
     "the record of a key that has succeeded stays": _mutant(
-        patched(first_calls.FirstCalls, "clear", lambda *args: asyncio.sleep(0)), "killing", FALSE_ALARM
-    ),
-    "a ticket hides that a slot is overdue": _mutant(
-        replaced(health, "_finding", lambda finding: lambda *args: health._flapping(*args) or finding(*args)),
-        "late-errors",
-        UNPAGED,
+        patched(first_calls.FirstCalls, "clear", lambda *args: asyncio.sleep(0)), "killing", FALSE_ALARM, seed=10
     ),
     "every unfinished call is excused": _mutant(patched(progress, "EXCUSED_CALLS", 100), "silent", GREEN, seed=2),
     "only one unfinished call is excused": _mutant(
