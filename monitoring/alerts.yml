@@ -1,6 +1,6 @@
 # Prometheus alert rules for what the health check (problem_alerts.yml) does not cover: periodic leases, the counters
 # of your processes, and Raft nodes. None of them needs a dashboard. The node rules never fire on a store.
-# `runbook` links to the section of docs/monitoring.md that explains how to respond.
+# `runbook` links to the section of the documentation that explains how to respond.
 # Severity "page" is for the on-call engineer. A "ticket" can wait until the next working day.
 groups:
   - name: tenure-elections
@@ -44,7 +44,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: 'Attempts to acquire a lease failed because the backend was unavailable.'
-          runbook: docs/monitoring.md#tenurebackenderrors
+          runbook: docs/runbook.md#backend-unreachable
 
       # This uses the outcomes that the backend recorded, so a run also fails if its process dies.
       - alert: TenureWorkFails
@@ -79,7 +79,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: 'The lease for {{ or $labels.name $labels.job }} was lost while in use: {{ $labels.reason }}.'
-          runbook: docs/monitoring.md#tenureleaseslost
+          runbook: docs/runbook.md#the-leader-keeps-changing-or-a-lease-was-lost
 
   - name: tenure-raft
     rules:
@@ -90,7 +90,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: 'The Raft group has no quorum, so leases cannot be acquired or renewed.'
-          runbook: docs/monitoring.md#tenurenoquorum
+          runbook: docs/runbook.md#backend-no_quorum
 
       - alert: TenureLeaderChangesOften
         expr: max by (job) (changes(tenure_raft_term[15m])) > 3

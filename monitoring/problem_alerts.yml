@@ -1,6 +1,7 @@
 # Prometheus alert rules for the health check, on any backend. Prometheus must scrape /metrics of the dashboard.
 # tenure_problems reports the same problems as `tenure health`. These rules only add a severity and a delay.
-# `runbook` links to the section of docs/monitoring.md that explains how to respond.
+# `runbook` links to the section of the documentation that explains how to respond. An alert without a `kind` label
+# looks up its subject's current problem for that.
 # Severity "page" is for the on-call engineer. A "ticket" can wait until the next working day.
 groups:
   - name: tenure-problems
@@ -46,7 +47,11 @@ groups:
         labels: {severity: page}
         annotations:
           summary: 'The {{ $labels.area }} {{ $labels.subject }} has an urgent problem, which "tenure health" describes.'
-          runbook: docs/monitoring.md#tenureurgentproblem
+          runbook: >-
+            docs/runbook.md
+            {{- $subject := printf "job=%q, area=%q, subject=%q" $labels.job $labels.area $labels.subject }}
+            {{- with printf "problem:tenure_problems:urgent{%s}" $subject | query }}
+            {{- "#" }}{{ $labels.area }}-{{ . | sortByLabel "kind" | first | label "kind" }}{{ end }}
 
       # An urgent problem in between does not restart the delay.
       - alert: TenureProblem
@@ -55,7 +60,11 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: 'The {{ $labels.area }} {{ $labels.subject }} has a problem, which "tenure health" describes.'
-          runbook: docs/monitoring.md#tenureproblem
+          runbook: >-
+            docs/runbook.md
+            {{- $subject := printf "job=%q, area=%q, subject=%q" $labels.job $labels.area $labels.subject }}
+            {{- with printf "problem:tenure_problems:max{%s, kind!='failed'} unless problem:tenure_problems:urgent" $subject | query }}
+            {{- "#" }}{{ $labels.area }}-{{ . | sortByLabel "kind" | first | label "kind" }}{{ end }}
 
       # The longer delay lets the next run of a frequent schedule succeed. An urgent problem in between does not restart it.
       - alert: TenureJobFailed
@@ -66,14 +75,14 @@ groups:
         labels: {severity: page}
         annotations:
           summary: '{{ $labels.subject }} has failed, and has not recovered.'
-          runbook: docs/monitoring.md#tenurejobfailed
+          runbook: docs/runbook.md#job-failed
 
       - alert: TenureJobFailsOften
         expr: changes(problem:tenure_problems:failed[30m]) >= 5 unless min_over_time(problem:tenure_problems:failed[5m]) == 1
         labels: {severity: ticket}
         annotations:
           summary: '{{ $labels.subject }} has failed and recovered several times within 30 minutes.'
-          runbook: docs/monitoring.md#tenurejobfailsoften
+          runbook: docs/runbook.md#job-failed
 
       - alert: TenureHealthUnknown
         expr: max by (job) (tenure_health_checked) == 0 or absent(tenure_health_checked)

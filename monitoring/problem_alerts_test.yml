@@ -40,6 +40,29 @@ tests:
       - expr: *firing
         eval_time: 45m
         exp_samples: []
+    alert_rule_test:
+      - alertname: TenureProblem
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: ticket, job: web, area: backend, subject: "b:1"}
+            exp_annotations:
+              summary: The backend b:1 has a problem, which "tenure health" describes.
+              runbook: docs/runbook.md#backend-voter_missing
+      - alertname: TenureUrgentProblem
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: page, job: web, area: job, subject: backup}
+            exp_annotations:
+              summary: The job backup has an urgent problem, which "tenure health" describes.
+              runbook: docs/runbook.md#job-no_worker
+          - exp_labels: {severity: page, job: web, area: job, subject: index}
+            exp_annotations:
+              summary: The job index has an urgent problem, which "tenure health" describes.
+              runbook: docs/runbook.md#job-overdue
+          - exp_labels: {severity: page, job: web, area: election, subject: poll}
+            exp_annotations:
+              summary: The election poll has an urgent problem, which "tenure health" describes.
+              runbook: docs/runbook.md#election-dead
 
   - name: subjects whose problems take turns, so that no kind lasts for an alert's delay
     interval: 1m

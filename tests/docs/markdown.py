@@ -45,13 +45,15 @@ def links(name: str) -> Iterator[str]:
 
 
 def anchors(name: str) -> set[str]:
-    """Return the anchors that GitHub generates for a file's headings."""
-    found = set()
-    for line in FENCE.sub("", read(name)).splitlines():
-        if line.startswith("#"):
-            title = line.lstrip("#").strip().lower()
-            found.add(re.sub(r"[^\w\- ]", "", title).replace(" ", "-"))
-    return found
+    """Return the anchors of a file's headings, and those that it defines in HTML."""
+    text = FENCE.sub("", read(name))
+    headings = [line.lstrip("#").strip() for line in text.splitlines() if line.startswith("#")]
+    return {*map(anchor_of, headings), *re.findall(r'<a id="([^"]+)">', text)}
+
+
+def anchor_of(title: str) -> str:
+    """Return the anchor that GitHub generates for a heading."""
+    return re.sub(r"[^\w\- ]", "", title.lower()).replace(" ", "-")
 
 
 def blocks(name: str) -> Iterator[Block]:

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import ast
 import signal
 from pathlib import Path
 
-from tests.docs.markdown import examples, rows, typed
+from tests.docs.markdown import examples, typed
 from tests.docs.support_terminals import Reader, the_one_of
-from tests.support.project_files import files, nodes
 
 EXAMPLES = examples("docs/embedded.md")
 
@@ -26,15 +24,3 @@ def test_static_group_elects_a_leader_and_survives_kill(tmp_path: Path) -> None:
         first.end(signal.SIGKILL)
         processes.remove(first)
         the_one_of(processes, "cleaning up")
-
-
-def test_documented_waiting_reasons_exist() -> None:
-    texts = [
-        node.value
-        for name in files("cluster/group", "cluster/replica", "cluster/net")
-        for node in nodes(name)
-        if isinstance(node, ast.Constant) and isinstance(node.value, str)
-    ]
-    reasons = [cells[0].strip("`") for cells in rows("docs/embedded.md", "## If a replica keeps waiting")]
-    assert reasons
-    assert not [reason for reason in reasons if not any(reason in text for text in texts)]

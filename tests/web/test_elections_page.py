@@ -13,6 +13,7 @@ import pytest
 
 import tenure
 from tenure.cluster.platform import machine
+from tenure.core.problems import runbook_link
 from tenure.electors.leadership.leader import LeaderService
 from tenure.electors.reports import progress, records, reporter
 from tenure.electors.reports.status import request_step_down
@@ -102,6 +103,7 @@ def test_a_dead_node_and_a_failing_leader_are_shown_and_then_the_lost_quorum(
     replicas[2].kill()
     browser.sees("#problems", f"Voter {addresses[2]} has not responded", failing)
     browser.sees("#headline.bad", "2 problems need attention")
+    browser.sees("#problems", runbook_link("backend", "voter_missing"), runbook_link("election", "failing"))
     browser.sees(row("price-feed"), "Failing", "KeyError: 'FEED_URL'")
     browser.sees(row("consumer"), "Led")
     browser.sees("#home-group", "2 of 3 reachable", "No further failure")

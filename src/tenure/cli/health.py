@@ -10,13 +10,14 @@ from tenure._options import Parser, open_coordinator
 from tenure._settings import CLIENT, JSON
 from tenure.cli.output import emit, emit_json, moment, printable
 from tenure.core.plain import plain
-from tenure.core.problems import Problem
+from tenure.core.problems import Problem, runbook_link
 from tenure.runtime.errors import CoordinationError
 from tenure.runtime.steps import without_loop
 
 DESCRIPTION = """
 List everything that needs an operator's attention: in the backend, in elections and in jobs. Each
-problem says what to do. The dashboard, its metrics and the alerts show the same list.
+problem says what to do, and names its entry in the documentation's page Troubleshooting. The
+dashboard, its metrics and the alerts show the same list.
 
 If the backend is unreachable or has no quorum, that is the problem, and elections and jobs are not
 checked. A grace period is shown with its remaining time, and is a problem unless the store is new.
@@ -64,7 +65,7 @@ def execute(args: argparse.Namespace) -> int:
         return int(bool(problems))
     for each in problems:
         title = f"{each.area} {each.subject}: {each.kind}, since {moment(each.since)}"
-        emit(f"{printable(title)}\n    {printable(each.message)}\n")
+        emit(f"{printable(title)}\n    {printable(each.message)}\n    See {runbook_link(each.area, each.kind)}\n")
     for notice in notices:
         emit(f"notice: {printable(notice)}\n")
     count = f"{len(problems) or 'no'} problem{'' if len(problems) == 1 else 's'}"

@@ -20,7 +20,7 @@ class Problem:
         id: ``AREA/SUBJECT:KIND``, or ``SUBJECT:KIND`` for a job. It stays the same for as long as the problem lasts.
         area: ``"backend"``, ``"election"`` or ``"job"``.
         subject: the name of the job or election, the address of a Raft node, or the kind of backend.
-        kind: what is wrong, such as ``"no_quorum"`` or ``"failed"``. docs/monitoring.md lists all kinds.
+        kind: what is wrong, such as ``"no_quorum"`` or ``"failed"``. docs/runbook.md explains all kinds.
         since: when the problem began, or the time of the check if that is unknown.
         message: a short description of what is wrong and what to do.
     """
@@ -37,3 +37,12 @@ def problem(area: Area, subject: str, kind: str, since: datetime, message: str) 
     """Return a problem with its id. A subject has at most one problem of each kind."""
     prefix = "" if area == "job" else f"{area}/"
     return Problem(f"{prefix}{subject}:{kind}", area, subject, kind, since, message)
+
+
+def runbook_link(area: str, kind: str) -> str:
+    """Return where the documentation explains a problem.
+
+    The runbook has an anchor for each kind, so that it alone decides which of its entries that is. The dashboard and
+    the alert rules build the same link.
+    """
+    return f"docs/runbook.md#{area}-{kind}"

@@ -25,7 +25,12 @@ function problemLine(problem, named) {
         " ",
         h("span", message),
       ),
-      app.now - since > OLD_S && h("small", "Started ", relative(since)),
+      h(
+        "small",
+        app.now - since > OLD_S && ["Started ", relative(since), " · "],
+        "See ",
+        h("code.runbook", `docs/runbook.md#${area}-${kind}`),
+      ),
     ),
     h("div.actions", problem.job && jobProblemActions(problem, named), kind === "incident" && incidentButton("Answer")),
   );
