@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import subprocess
 import sys
@@ -58,8 +59,9 @@ def test_upgrade_from_the_same_code_passes(tmp_path: Path) -> None:
     ("backend", "module", "added_line", "symptom"),
     [
         ("raft", "cluster/net/self_signed.py", '_BINDING_PREFIX = b"other:"', "different secrets"),
-        ("postgresql", "stores/rules/names.py", 'NAMES = "other/"', "had two holders at once"),
-        ("postgresql", "electors/reports/records.py", "FORMAT = 0", "elections lacks the error of replica a (new)"),
+        # Each release has its own holders, and it is a matter of timing which safety check notices that first.
+        ("postgresql", "stores/rules/names.py", 'NAMES = "other/"', r"(holders|token|twice|repeated).*: in .* and in "),
+        ("postgresql", "electors/reports/records.py", "FORMAT = 0", "elections lacks the error of replica a"),
     ],
     ids=["handshake", "names-of-leases", "election-reports"],
 )
@@ -69,7 +71,7 @@ def test_incompatible_release_fails(backend: str, module: str, added_line: str, 
     assert status == 1, output
     # The old release works by itself.
     assert "upgrading replica a" in progress, output
-    assert symptom in failure, output
+    assert re.search(symptom, failure), output
 
 
 def test_unknown_revision_is_explained() -> None:
