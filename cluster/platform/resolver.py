@@ -21,7 +21,7 @@ from tenure.runtime import logs
 from tenure.runtime.address import Address
 from tenure.runtime.env import boot_clock
 from tenure.runtime.errors import UsageError
-from tenure.runtime.forks import PerProcess
+from tenure.runtime.forks import PerProcess, delaying_forks
 from tenure.runtime.threads import DaemonThread
 
 T = TypeVar("T")
@@ -33,6 +33,8 @@ PREFETCH_RETRY_S: Final = 5.0
 HOSTS_MAX: Final = 1024
 # How long ``close`` waits for the lookups that are in progress.
 CLOSE_WAIT_S: Final = 0.25
+# The C library takes locks while it reads its configuration. A lookup that lasts longer is waiting for a DNS server.
+FORK_DELAY_S: Final = 0.25
 
 logger = logs.Logger(__name__)
 
@@ -75,7 +77,8 @@ class _Lookup:
 
     def run(self) -> None:
         try:
-            answers = socket.getaddrinfo(self._host, None, type=socket.SOCK_STREAM)
+            with delaying_forks(FORK_DELAY_S):
+                answers = socket.getaddrinfo(self._host, None, type=socket.SOCK_STREAM)
             self.addresses = list(dict.fromkeys(str(ipaddress.ip_address(target[0])) for *_, target in answers))
         except Exception as error:
             # Besides OSError, this is a ValueError for a name that cannot be encoded.

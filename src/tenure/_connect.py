@@ -16,6 +16,7 @@ from tenure.core import arguments
 from tenure.core.backend import TIMEOUT_S
 from tenure.runtime import logs
 from tenure.runtime.errors import Unavailable, UsageError
+from tenure.runtime.forks import delaying_forks
 from tenure.runtime.threads import DaemonThread
 from tenure.stores import lookup
 
@@ -109,7 +110,8 @@ def open_client(
     if node_id is not None:
         arguments.node_id(node_id)
     if isinstance(target, str) and lookup.is_url(target):
-        from tenure.stores import connect as stores
+        with delaying_forks():
+            from tenure.stores import connect as stores
 
         if secret is not None or tls is not None:
             raise UsageError(
@@ -118,14 +120,16 @@ def open_client(
         store = lookup.find(target, namespace)
         return Coordinator(None, stores.opener(store, arguments.timeout_s(timeout), wait, node_id), node_id)
     if not is_raft_target(target):
-        from tenure.cluster.local import open_local
+        with delaying_forks():
+            from tenure.cluster.local import open_local
 
         log.warning_once("backend.local hint='local' coordinates only this process, so every process is its own leader")
         # Every local coordinator is already isolated from all others, so the namespace is ignored.
         return Coordinator(open_local(node_id))
     if namespace is not None:
         raise UsageError("namespace only applies to stores", "on a Raft group, use for_tenant or prefix your names")
-    from tenure.cluster.client.connect import opener
+    with delaying_forks():
+        from tenure.cluster.client.connect import opener
 
     addresses = cast("Iterable[str]", target)
     return Coordinator(None, opener(addresses, secret, tls, timeout, role, wait, discover, node_id), node_id)

@@ -16,6 +16,7 @@ from tenure.core.limits import DRAIN_TIMEOUT_S
 from tenure.runtime import logs
 from tenure.runtime.address import Address
 from tenure.runtime.errors import UsageError
+from tenure.runtime.forks import delaying_forks
 from tenure.runtime.switches import switch_is_on
 
 if TYPE_CHECKING:
@@ -152,7 +153,8 @@ def name_list(text: str) -> tuple[str, ...]:
 
 def read_secrets(path: str) -> Secrets:
     """Read a secrets file. The import is deferred, so that commands on a store do not load the Raft code."""
-    from tenure.cluster.net import secrets
+    with delaying_forks():
+        from tenure.cluster.net import secrets
 
     return secrets.read_secrets(path)
 
@@ -282,7 +284,8 @@ GROUP_KEYS: Final = ("DISCOVER", "LISTEN", "PEERS")
 
 def log_misspellings(environ: Variables) -> None:
     """Warn of variables that resemble a setting. Others may belong to a command, the application or Kubernetes."""
-    import difflib
+    with delaying_forks():
+        import difflib
 
     guesses = []
     for name in sorted(each.removeprefix(PREFIX) for each in environ if each.startswith(PREFIX)):
@@ -447,7 +450,8 @@ def tls_of(files: Mapping[str, Any]) -> Tls | None:
             "a certificate needs all three options, or the variables TENURE_TLS_CERT, TENURE_TLS_KEY and TENURE_TLS_CA"
         )
         raise UsageError(f"missing {' and '.join(missing)}", hint)
-    from tenure.cluster.net.tls import Tls
+    with delaying_forks():
+        from tenure.cluster.net.tls import Tls
 
     return Tls(*files.values())
 

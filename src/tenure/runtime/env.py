@@ -17,6 +17,7 @@ from types import BuiltinFunctionType
 from typing import Any, Protocol
 
 from tenure.runtime.errors import UsageError
+from tenure.runtime.forks import delaying_forks, monotonic
 
 # Longer delays are split up, because the event loop's timers do not advance while the machine is suspended.
 LOOP_TIMER_MAX_S = 60.0
@@ -58,6 +59,7 @@ class Timers(Protocol):
     def spawn(self, work: Coroutine[Any, Any, Any], name: str) -> asyncio.Task[Any]: ...
 
 
+@delaying_forks()
 def new_loop() -> asyncio.AbstractEventLoop:
     """Return a new event loop, using uvloop if it is installed.
 
@@ -75,15 +77,12 @@ def new_loop() -> asyncio.AbstractEventLoop:
             ) from None
         loop = asyncio.new_event_loop()
         # asyncio uses ``time.monotonic``, which freezegun freezes, so timeouts would never fire in such tests.
-        loop.time = _loop_clock  # type: ignore[method-assign]
+        loop.time = monotonic  # type: ignore[method-assign]
         return loop
     return uvloop.new_event_loop()
 
 
-def _loop_clock() -> float:
-    return time.clock_gettime(time.CLOCK_MONOTONIC)
-
-
+@delaying_forks()
 def check_threads() -> None:
     """Raise UsageError if this process cannot run a real I/O thread."""
     if not isinstance(_thread.start_new_thread, BuiltinFunctionType):

@@ -1,4 +1,4 @@
-"""Per-process state that a forked child re-creates on first use.
+"""What lets a process fork at any moment: state that a child re-creates, and blocks of code that a fork waits for.
 
 Servers written in C, such as uWSGI, fork without running Python's at-fork hooks. Every access therefore compares the
 process id, as the connection pools of redis-py and SQLAlchemy do.
@@ -6,17 +6,22 @@ process id, as the connection pools of redis-py and SQLAlchemy do.
 
 from __future__ import annotations
 
+import codecs
 import contextlib
 import os
 import sys
 import threading
+import time
 import traceback
 from asyncio import BaseTransport
-from collections.abc import Callable
-from typing import Final, Generic, Protocol, TypeVar
+from collections.abc import Callable, Iterator
+from typing import Final, Generic, NamedTuple, Protocol, TypeVar
 from weakref import WeakSet
 
 T = TypeVar("T")
+
+# Enough for the largest import on a busy machine. The limit only matters if a block waits for the thread that forks.
+FORK_DELAY_MAX_S: Final = 10.0
 
 _processes: Final[dict[int, object]] = {}
 # Process ids are reused, so a child could otherwise inherit the entry of a dead ancestor with the same id.
@@ -92,6 +97,95 @@ class PerProcess(Generic[T]):
     def set(self, value: T) -> None:
         """Set this process's value without calling ``make``."""
         self._values[this_process()] = value
+
+
+# Locks that are not ours. A child has only the thread that forked, so a lock that another thread held stays locked
+# forever. With ``gunicorn --preload``, one worker in five hung because the master's I/O thread was importing a module,
+# or was inside OpenSSL. On tenure's threads, every import and every C call that takes a global lock without the GIL
+# must therefore be inside ``delaying_forks``. Calls that keep the GIL are safe, because a fork needs it too.
+
+
+# Python imports a codec at its first use, for example when ``socket`` or ``ssl`` encodes a host name.
+for _codec in ("ascii", "idna", "punycode", "utf-8-sig", "utf-16"):
+    codecs.lookup(_codec)
+
+
+def monotonic() -> float:
+    """Like ``time.monotonic``, but freezegun does not freeze it."""
+    return time.clock_gettime(time.CLOCK_MONOTONIC)
+
+
+class _Block(NamedTuple):
+    thread: int
+    began: float
+    at_most_s: float
+
+
+class _Delays:
+    """The running blocks of ``delaying_forks``.
+
+    Attributes:
+        lock: protects ``blocks``. A fork releases it while it waits, and then holds it, so that no block can begin.
+        right_of_way: a fork holds this while it waits too.
+    """
+
+    def __init__(self) -> None:
+        self.blocks: dict[object, _Block] = {}
+        self.lock = threading.RLock()
+        self.changed = threading.Condition(self.lock)
+        self.right_of_way = threading.RLock()
+
+    def left_s(self, waiting_since: float) -> float:
+        """Return how much longer the current thread has to wait if no block ends."""
+        others = [block for block in self.blocks.values() if block.thread != threading.get_ident()]
+        ends = [min(block.began, waiting_since) + block.at_most_s for block in others]
+        return max(ends) - monotonic() if ends else 0.0
+
+
+_delays: Final = PerProcess(_Delays)
+
+
+@contextlib.contextmanager
+def delaying_forks(at_most_s: float = FORK_DELAY_MAX_S, *, gives_way: bool = False) -> Iterator[None]:
+    """Make other threads wait with a fork until this block has ended.
+
+    Args:
+        at_most_s: forks stop waiting when the block has lasted this long. Use a short limit if others decide how long
+            the block takes. One that exceeds it is waiting for the network or computing, and rarely holds a lock.
+        gives_way: do not begin while a fork is waiting. Use this if blocks can overlap without end, but never on an
+            event loop, which would then stand still for as long as the fork waits.
+    """
+    delays = _delays.get()
+    key = object()
+    try:
+        with delays.right_of_way if gives_way else contextlib.nullcontext(), delays.lock:
+            delays.blocks[key] = _Block(threading.get_ident(), monotonic(), at_most_s)
+        yield
+    finally:
+        with delays.lock:
+            delays.blocks.pop(key, None)
+            delays.changed.notify_all()
+
+
+def stop_blocks() -> None:
+    """Wait for the running blocks of ``delaying_forks``, and then keep other threads from beginning one."""
+    delays = _delays.get()
+    delays.right_of_way.acquire()
+    delays.lock.acquire()
+    waiting_since = monotonic()
+    while (left_s := delays.left_s(waiting_since)) > 0:
+        delays.changed.wait(left_s)
+
+
+def _resume_blocks() -> None:
+    delays = _delays.get()
+    for lock in (delays.lock, delays.right_of_way):
+        # Python forks even if Ctrl-C has interrupted ``stop_blocks`` before it had the lock.
+        with contextlib.suppress(RuntimeError):
+            lock.release()
+
+
+os.register_at_fork(before=stop_blocks, after_in_parent=_resume_blocks)
 
 
 # File descriptors. A copy inherited by a forked child would keep a lock, port or connection open after the parent

@@ -13,7 +13,7 @@ from weakref import WeakSet
 
 from tenure.runtime import logs
 from tenure.runtime.env import LoopEnv, new_loop
-from tenure.runtime.forks import PerProcess, this_process
+from tenure.runtime.forks import PerProcess, stop_blocks, this_process
 from tenure.runtime.threads import DaemonThread
 
 logger = logs.Logger(__name__)
@@ -223,6 +223,8 @@ class _ParkThreads:
             for thread in list(_running.get()):
                 thread.park()
             _parked.set()
+            # OpenSSL frees its tables at exit, which would crash a thread that is using them.
+            stop_blocks()
 
 
 atexit.register(_ParkThreads())

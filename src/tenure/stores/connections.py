@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from typing import Final, Generic, TypeVar
 
 from tenure.runtime.errors import CoordinationError, Unavailable
+from tenure.runtime.forks import delaying_forks
 
 # The error messages with which PostgreSQL, PgBouncer, Redis and MySQL refuse a new connection. They do not count as an
 # outage, because the server still serves its existing clients.
@@ -18,7 +19,15 @@ _CONNECTION_REFUSED: Final = re.compile(
     re.IGNORECASE,
 )
 
+# A driver that takes longer to connect is waiting for a server that does not respond.
+FORK_DELAY_S: Final = 1.0
+
 C = TypeVar("C")
+
+
+def connecting() -> contextlib.AbstractContextManager[None]:
+    """Delay forks while a driver connects, because it then imports modules, looks up names and uses OpenSSL."""
+    return delaying_forks(FORK_DELAY_S)
 
 
 def timeout_per_host(timeout: float, hosts: int) -> float:
@@ -75,7 +84,8 @@ class Connections(Generic[C]):
             if self._idle:
                 return self._idle.pop()
         try:
-            return self._connect(timeout)
+            with connecting():
+                return self._connect(timeout)
         except CoordinationError:
             raise
         except Exception as error:

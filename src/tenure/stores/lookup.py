@@ -11,6 +11,7 @@ from urllib.parse import quote, unquote, unquote_plus
 
 from tenure.core import arguments
 from tenure.runtime.errors import UsageError
+from tenure.runtime.forks import delaying_forks
 from tenure.stores.store import MAX_CONNECTIONS, Store
 
 ENTRY_POINTS: Final = "tenure.stores"
@@ -220,6 +221,7 @@ def _grace_s(text: str | None) -> float:
     return float(text)
 
 
+@delaying_forks()
 def _provider(scheme: str) -> type[Store]:
     """Return the adapter class for a URL scheme. A driver suffix, as in ``postgresql+psycopg``, is ignored."""
     name = scheme.partition("+")[0]

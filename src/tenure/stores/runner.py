@@ -26,6 +26,7 @@ from tenure.runtime.errors import (
 )
 from tenure.runtime.thread_pool import ThreadPool
 from tenure.runtime.threads import DaemonThread
+from tenure.stores.connections import connecting
 from tenure.stores.lookup import Target
 from tenure.stores.rules.documents import WAKE_ALL, refused
 from tenure.stores.rules.requests import (
@@ -293,7 +294,9 @@ class StoreLoop(CallLoop):
         try:
             if self.promises is None:
                 # ``Sender`` allows only one call at a time until ``open`` has succeeded, so no lock is needed.
-                self.update_promises(self.store.open(self._left_s(until)))
+                with connecting():
+                    promises = self.store.open(self._left_s(until))
+                self.update_promises(promises)
             if self.store.batches and isinstance(requests[0], (Read, Swap)):
                 answers = self.store.many(cast("list[Read | Swap]", requests), self._left_s(until))
             else:

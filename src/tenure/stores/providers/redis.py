@@ -20,7 +20,7 @@ from tenure.core.limits import FIRST_PAGE
 from tenure.core.promises import Promises
 from tenure.runtime.errors import AuthenticationError, CoordinationError, Unavailable, UsageError
 from tenure.runtime.extras import extra
-from tenure.stores.connections import Connections
+from tenure.stores.connections import Connections, connecting
 from tenure.stores.index import TICKS_PER_S
 from tenure.stores.providers._redis_script import DIGEST, SCRIPT
 from tenure.stores.providers._redis_servers import RedisServers, address_of, execute, send, time_left
@@ -215,7 +215,8 @@ class RedisStore(Store):
 
     def listen(self, woken: Callable[[str, str], None]) -> None:
         with contextlib.ExitStack() as stack:
-            connection = self._servers.connect(LISTENER_PING_S)
+            with connecting():
+                connection = self._servers.connect(LISTENER_PING_S)
             stack.callback(connection.disconnect)
             execute(connection, LISTENER_PING_S, b"SUBSCRIBE", self._key, self._key + b":" + self._client)
             woken("", "")

@@ -22,7 +22,7 @@ from tenure.core.promises import Promises
 from tenure.runtime import logs
 from tenure.runtime.errors import OTHER_RELEASE_HINT, AuthenticationError, Unavailable, UsageError
 from tenure.runtime.text import program
-from tenure.stores.connections import Connections, timeout_per_host
+from tenure.stores.connections import Connections, connecting, timeout_per_host
 from tenure.stores.providers.postgresql import epoch, schema, settings, take
 from tenure.stores.providers.postgresql.batch import RequestBatch
 from tenure.stores.providers.postgresql.connection import Cancelled, PostgresConnection, RolledBack, Rows, parse_url
@@ -245,7 +245,9 @@ class PostgresStore(Store):
     def listen(self, woken: Callable[[str, str], None]) -> None:
         subscribe = schema.listen(self.namespace, self._client)
         # Leave the pooled connections for renewals, because a full server would refuse to replace them.
-        with contextlib.closing(self._connect(HEARTBEAT_S)) as connection:
+        with connecting():
+            connection = self._connect(HEARTBEAT_S)
+        with contextlib.closing(connection):
             connection.execute(subscribe, (), time.monotonic() + HEARTBEAT_S)
             woken("", "")
             checked = time.monotonic()
