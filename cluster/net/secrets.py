@@ -6,11 +6,13 @@ Secrets never appear in error messages or in a ``repr``.
 from __future__ import annotations
 
 import codecs
+import os
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from tenure.cluster.platform.files import read_file
+from tenure.runtime.credentials import looks_like_path
 from tenure.runtime.errors import UsageError
 
 ROLES: Final = ("peer", "client", "admin")
@@ -22,7 +24,10 @@ SECRETS_FILE_MAX_BYTES: Final = 4 * SECRET_MAX_BYTES
 _FORMS: Final = f"pass a secret or a list of secrets, or a mapping whose keys are among {', '.join(ROLES)}"
 # Any line of a list admits its owner in every role, so it must not be a mistyped 'role: SECRET' or a PEM header.
 _NOT_A_BARE_SECRET: Final = re.compile("|".join([r"[\s:]", *ROLES]), re.IGNORECASE)
-_LOOKS_RANDOM: Final = re.compile(f"[A-Za-z0-9+=]{{{SECRET_MIN_BYTES}}}")
+_PASS_THE_CONTENTS: Final = (
+    "pass the file's contents, as in secret=Path(...).read_text(), or put its path in TENURE_SECRET_FILE or "
+    "--secret-file; generate a secret with 'openssl rand -hex 32'"
+)
 
 
 class Secrets:
@@ -50,7 +55,8 @@ class Secrets:
                 a secret or a list of secrets.
 
         Raises:
-            UsageError: the argument has another type, a secret is too short, a list is empty, or a role is unknown.
+            UsageError: the argument has another type, a secret is too short or is a path, a list is empty, or a role is
+                unknown.
         """
         if given is None:
             return cls()
@@ -66,7 +72,7 @@ class Secrets:
                     _FORMS,
                 )
             return cls(
-                (role, _sized(_one_line(each), f"secret[{role!r}]"))
+                (role, _checked(_one_line(each), f"secret[{role!r}]"))
                 for role, value in given.items()
                 for each in _as_list(value)
             )
@@ -112,13 +118,20 @@ def read_secrets(path: str) -> Secrets:
     try:
         data = read_file(path, SECRETS_FILE_MAX_BYTES + 1)
     except OSError as error:
-        if _LOOKS_RANDOM.search(path) and not path.startswith("/") and "." not in path:
+        if _may_be_a_secret(path):
             hint = "write the secret to a file, and pass that file's path"
             raise UsageError("the path of the secret file looks like the secret itself", hint) from None
         raise UsageError(
             f"secret file {path!r}: {error.strerror}", "pass the path of a file that this user can read"
         ) from None
     return parse_secrets(data, f"secret file {path!r}")
+
+
+def _may_be_a_secret(path: str) -> bool:
+    if len(path.encode(errors="replace")) < SECRET_MIN_BYTES or looks_like_path(path) or os.path.lexists(path):
+        return False
+    directory = os.path.dirname(path).rstrip("/")
+    return not os.path.isdir(directory)
 
 
 def parse_secrets(data: bytes, where: str) -> Secrets:
@@ -140,13 +153,13 @@ def parse_secrets(data: bytes, where: str) -> Secrets:
         )
     text = _as_text(data)
     if text is None:
-        return _for_all_roles([_sized(data.strip(), where)])
+        return _for_all_roles([_checked(data.strip(), where)])
     numbered = [(number, line.strip()) for number, line in enumerate(text.splitlines(), 1)]
     lines = [(number, line) for number, line in numbered if line and not line.startswith("#")]
     if not lines or (len(lines) == 1 and not re.match(r"\w+\s*:", lines[0][1])):
-        return _for_all_roles([_sized("".join(line for _, line in lines).encode(), where)])
+        return _for_all_roles([_checked("".join(line for _, line in lines).encode(), where)])
     if not any(_NOT_A_BARE_SECRET.search(line) for _, line in lines):
-        return _for_all_roles(_sized(line.encode(), f"{where}, line {at}") for at, line in lines)
+        return _for_all_roles(_checked(line.encode(), f"{where}, line {at}") for at, line in lines)
     found = []
     for number, line in lines:
         name, colon, secret = line.partition(":")
@@ -157,7 +170,7 @@ def parse_secrets(data: bytes, where: str) -> Secrets:
                 "write only secrets without spaces, colons or names of roles, or write each line as 'role: SECRET', "
                 f"where the role is one of {', '.join(ROLES)}",
             )
-        found.append((role, _sized(secret.strip().encode(), f"{where}, line {number}")))
+        found.append((role, _checked(secret.strip().encode(), f"{where}, line {number}")))
     return Secrets(found)
 
 
@@ -174,6 +187,8 @@ def _as_list(value: object) -> list[bytes]:
 
 
 def _as_bytes(value: object) -> bytes:
+    if isinstance(value, os.PathLike):
+        raise UsageError("secret is a path, and not the secret itself", _PASS_THE_CONTENTS)
     if isinstance(value, str):
         value = value.encode()
     if not isinstance(value, (bytes, bytearray)) or not value.strip():
@@ -202,7 +217,9 @@ def _as_text(data: bytes) -> str | None:
     return text if all(char.isprintable() or char.isspace() for char in text) else None
 
 
-def _sized(secret: bytes, where: str) -> bytes:
+def _checked(secret: bytes, where: str) -> bytes:
+    if looks_like_path(secret.decode(errors="replace")):
+        raise UsageError(f"{where}: the secret looks like the path of a file", _PASS_THE_CONTENTS)
     if not SECRET_MIN_BYTES <= len(secret) <= SECRET_MAX_BYTES:
         raise UsageError(
             f"{where}: the secret is {len(secret)} bytes long",

@@ -17,9 +17,10 @@ from collections.abc import Iterator
 from datetime import datetime
 from typing import Final
 
-from tenure.cluster.net.tls import TlsSession, new_context
+from tenure.cluster.net.tls import POLICY, POLICY_HINT, TlsSession, checking_policy, new_context, shake_hands_locally
 from tenure.runtime.env import entropy
 from tenure.runtime.errors import UsageError
+from tenure.runtime.forks import delaying_forks
 
 _BINDING_PREFIX: Final = b"tls-server-end-point:"
 
@@ -46,16 +47,27 @@ class SelfSignedCertificate:
     """A new key and certificate for one node.
 
     Raises:
-        UsageError: there is no way to pass them to OpenSSL. See ``_load``.
+        UsageError: OpenSSL is configured to refuse them, or there is no way to pass them to it (see ``_load``).
     """
 
+    @delaying_forks()
     def __init__(self, data_dir: str | None) -> None:
         password = entropy(32).hex().encode()
-        self._der, pem = _create(password)
+        try:
+            self._der, pem = _create(password)
+        except Exception as error:
+            # The package has its own copy of OpenSSL, which reads the same configuration but may lack its providers.
+            raise UsageError(
+                f"the package cryptography cannot create this node's key for TLS: {error!r}",
+                f"check that the package is installed correctly, and in {POLICY}, {POLICY_HINT}",
+            ) from None
         self._context = _context(ssl.PROTOCOL_TLS_SERVER)
         # Without tickets, TLS 1.3 cannot resume a session, so each dialer sees the key being used.
         self._context.num_tickets = 0
-        _load(self._context, pem, password, data_dir)
+        with checking_policy():
+            _load(self._context, pem, password, data_dir)
+            # Otherwise, the node would start, and only the other side would report that it cannot connect.
+            shake_hands_locally(_dialing_context(), self._context)
 
     def accepting(self) -> TlsSession:
         return SelfSignedSession(self._context, None, self._der)
@@ -70,8 +82,13 @@ def _context(protocol: ssl._SSLMethod) -> ssl.SSLContext:
 
 
 @functools.cache
+@delaying_forks()
 def _dialing_context() -> ssl.SSLContext:
-    return _context(ssl.PROTOCOL_TLS_CLIENT)
+    """Raises UsageError if OpenSSL is configured so that it cannot even begin a handshake."""
+    context = _context(ssl.PROTOCOL_TLS_CLIENT)
+    with checking_policy(), contextlib.suppress(ssl.SSLWantReadError):
+        context.wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO()).do_handshake()
+    return context
 
 
 def _create(password: bytes) -> tuple[bytes, bytes]:
@@ -114,6 +131,9 @@ def _load(context: ssl.SSLContext, pem: bytes, password: bytes, data_dir: str | 
         try:
             with file as path:
                 context.load_cert_chain(path, password=password)
+        except ssl.SSLError:
+            # OpenSSL has read the file, so another kind of file would not help.
+            raise
         except OSError as error:
             reasons.append(str(error))
         else:
