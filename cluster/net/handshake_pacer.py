@@ -12,14 +12,12 @@ from typing import Any, Final
 
 from tenure.cluster.net.handshake_stream import HandshakeStream
 from tenure.cluster.platform.ports import Env
-from tenure.cluster.protocol.limits import HANDSHAKE_MAX_BYTES, TLS_HANDSHAKE_MAX_BYTES
+from tenure.cluster.protocol.limits import UNAUTHENTICATED_MAX_BYTES
 
 # After this much work, handshakes pause for as long as they have worked.
 SLICE_S: Final = 0.002
 # A step that seems to have taken longer than this was probably interrupted by a pause of the whole process.
 PAUSE_MAX_S: Final = 0.1
-# Both handshakes have their own limits. This one applies to data that waits for its step, and to TLS padding.
-UNAUTHENTICATED_MAX_BYTES: Final = TLS_HANDSHAKE_MAX_BYTES + 2 * HANDSHAKE_MAX_BYTES
 
 
 class _Queue:

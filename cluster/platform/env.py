@@ -24,9 +24,10 @@ from tenure.cluster.platform.sockets import (
     set_options,
     source_address,
 )
+from tenure.cluster.platform.tls_threads import TlsThreads
 from tenure.runtime import logs
 from tenure.runtime.address import Address
-from tenure.runtime.env import LoopEnv
+from tenure.runtime.env import LoopEnv, Timer
 from tenure.runtime.forks import exit_forked_child, release_connection_after_fork
 from tenure.runtime.threads import DaemonThread, call_user_code
 
@@ -71,6 +72,7 @@ class RealEnv(LoopEnv):
         self._jobs: dict[str, queue.SimpleQueue[Callable[[], None] | None]] = {}
         self._sync_threads: WeakSet[_SyncThread] = WeakSet()
         self._resolver = Resolver()
+        self._tls_threads = TlsThreads(loop)
 
     async def listen(
         self,
@@ -196,6 +198,11 @@ class RealEnv(LoopEnv):
     def on_work_thread(self, work: Callable[[], Any], done: Callable[[BaseException | None], None]) -> None:
         self._on_thread("tenure-work", work, done)
 
+    def on_tls_thread(
+        self, address: str, work: Callable[[], Any], done: Callable[[BaseException | None], None]
+    ) -> Timer:
+        return self._tls_threads.submit(address, work, done)
+
     def start_sync_thread(self) -> SyncThread | None:
         try:
             thread = _SyncThread(self._loop)
@@ -244,4 +251,5 @@ class RealEnv(LoopEnv):
         self._jobs.clear()
         for thread in self._sync_threads:
             thread.end()
+        self._tls_threads.close()
         self._resolver.close()

@@ -14,7 +14,7 @@ from typing import Any, Literal, Protocol, TypeVar
 from tenure.cluster.protocol.limits import FORMAT_LEVEL
 from tenure.cluster.protocol.status import NodeStatus
 from tenure.runtime.address import Address
-from tenure.runtime.env import Timers
+from tenure.runtime.env import Timer, Timers
 from tenure.runtime.errors import CoordinationError, UsageError
 
 T = TypeVar("T")
@@ -150,6 +150,14 @@ class Env(Timers, Protocol):
 
     def on_work_thread(self, work: Callable[[], Any], done: Callable[[BaseException | None], None]) -> None:
         """Like ``on_disk_thread``, but use a separate thread for long computations that release the GIL."""
+
+    def on_tls_thread(
+        self, address: str, work: Callable[[], Any], done: Callable[[BaseException | None], None]
+    ) -> Timer:
+        """Like ``on_work_thread``, for a step of a TLS handshake. Each remote address gets one thread at a time.
+
+        Cancelling the result drops work that has not started, and then ``done`` is not called.
+        """
 
     def start_sync_thread(self) -> SyncThread | None:
         """Start a sync thread. Returns None if that is not possible now, in which case use ``on_disk_thread``."""

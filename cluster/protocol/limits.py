@@ -43,6 +43,8 @@ HANDSHAKE_TIMEOUT_S: Final = 5.0
 TLS_HANDSHAKE_MAX_BYTES: Final = 32 << 10
 # The limit on TLS records before the other side has authenticated. An honest one needs about ten.
 TLS_HANDSHAKE_MAX_RECORDS: Final = 32
+# Both handshakes have their own limits. This one applies to data that waits for its step, and to TLS padding.
+UNAUTHENTICATED_MAX_BYTES: Final = TLS_HANDSHAKE_MAX_BYTES + 2 * HANDSHAKE_MAX_BYTES
 # Buffer limits for all clients of a node combined. Output is unread replies; input is incomplete or queued requests.
 CLIENTS_OUTPUT_MAX_BYTES: Final = 64 << 20
 CLIENTS_INPUT_MAX_BYTES: Final = 48 << 20

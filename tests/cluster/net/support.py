@@ -48,8 +48,9 @@ def run(work: Callable[[RealEnv], Coroutine[Any, Any, None]], *, plain: bool = F
     loop = asyncio.new_event_loop() if plain else new_loop()
     faults: list[dict[str, Any]] = []
     loop.set_exception_handler(lambda loop, context: faults.append(context))
+    env = RealEnv(loop)
     try:
-        loop.run_until_complete(asyncio.wait_for(work(RealEnv(loop)), within_s))
+        loop.run_until_complete(asyncio.wait_for(work(env), within_s))
         loop.run_until_complete(loop.shutdown_default_executor())
         left = [task for task in asyncio.all_tasks(loop) if not task.done()]
         assert not left, f"tasks left behind: {left}"
@@ -57,6 +58,7 @@ def run(work: Callable[[RealEnv], Coroutine[Any, Any, None]], *, plain: bool = F
     finally:
         # A failed test leaves nodes running, which would keep dialing each other while the loop closes.
         loop.run_until_complete(_stop_all())
+        env.close()
         loop.close()
 
 

@@ -18,12 +18,12 @@ from tenure.cluster.net import open_client
 from tenure.cluster.net.handshake_pacer import (
     PAUSE_MAX_S,
     SLICE_S,
-    UNAUTHENTICATED_MAX_BYTES,
     HandshakePacer,
     PacedProtocol,
 )
 from tenure.cluster.net.tls import Credentials
 from tenure.cluster.platform.env import RealEnv
+from tenure.cluster.protocol.limits import UNAUTHENTICATED_MAX_BYTES
 from tenure.runtime.address import Address
 from tests.cluster.net.attackers import tls_hello
 from tests.cluster.net.support import SECRET, Raw, client, mesh, run, until

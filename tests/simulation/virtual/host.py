@@ -266,6 +266,13 @@ class SimEnv:
         self._work_free_at = at
         loop.call_at(at, self._host._run, self._life, self._finish, (work, done))
 
+    def on_tls_thread(
+        self, address: str, work: Callable[[], Any], done: Callable[[BaseException | None], None]
+    ) -> Timer:
+        """Run ``work`` in the next iteration of the loop."""
+        del address
+        return self.call_soon(self._finish, work, done)
+
     def _finish(self, work: Callable[[], Any], done: Callable[[BaseException | None], None]) -> None:
         error: BaseException | None = None
         try:

@@ -7,7 +7,7 @@ import socket
 import threading
 import time
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -18,6 +18,7 @@ import tenure
 from tenure.cluster.platform.sockets import allow_descriptors
 from tenure.runtime.address import Address
 from tenure.testing import eventually
+from tests.cluster.net import crafted
 from tests.cluster.net.attackers import tls_hello
 from tests.support.certificates import HOST, Authority, options
 from tests.support.nodes import NodeGroup, NodeProcess
@@ -28,6 +29,9 @@ HANDSHAKES = 1000
 BURSTS = 10
 CONNECT_WITHIN_S = 5.0
 OTHER_HOST = "127.0.0.2"
+ATTACK_S = 60.0
+# Nearly as many as the limit on the size of a handshake allows.
+CHAIN_LENGTH = 60
 
 
 @pytest.fixture(params=["a secret", "certificates"])
@@ -126,3 +130,69 @@ def test_clients_and_peers_connect_during_an_endless_flood_from_another_host(gro
         term_of(follower)
         eventually(lambda: leader.log().count("peer.connected") > connections, CONNECT_WITHIN_S, "the peer connects")
     assert term_of(leader) == term
+
+
+@contextmanager
+def repeated(attack: Callable[[], None]) -> Iterator[list[None]]:
+    """Repeat an attack on another thread. The list has an element for each one that was carried out."""
+    stopped = threading.Event()
+    carried_out: list[None] = []
+
+    def repeat() -> None:
+        while not stopped.is_set():
+            with suppress(OSError):
+                attack()
+                carried_out.append(None)
+
+    thread = threading.Thread(target=repeat)
+    thread.start()
+    try:
+        yield carried_out
+    finally:
+        stopped.set()
+        thread.join()
+
+
+def read_briefly(connection: socket.socket) -> None:
+    connection.settimeout(0.1)
+    with suppress(OSError):
+        while connection.recv(65536):
+            pass
+
+
+@pytest.mark.shows("R2")
+def test_crafted_chains_depose_no_leader_and_cost_no_lease(group: NodeGroup) -> None:
+    """The stranger dials the Raft leader, and also waits at a stopped node's address, which everybody dials."""
+    chain = [crafted.slow_certificate()] * CHAIN_LENGTH
+    leader = group.leader()
+    stopped, follower = group.followers()
+    term = term_of(leader)
+
+    def dial() -> None:
+        for in_first_record in (False, True):
+            with call(leader, OTHER_HOST) as node:
+                node.sendall(crafted.as_dialer(chain, in_first_record=in_first_record))
+                read_briefly(node)
+
+    def answer() -> None:
+        with server.accept()[0] as dialer:
+            dialer.settimeout(1)
+            if hello := dialer.recv(65536):
+                dialer.sendall(crafted.as_acceptor(chain, hello))
+                read_briefly(dialer)
+
+    with tenure.connect(group.endpoints, **leader.access) as holder:
+        lease = holder.acquire("held", auto_extend=True)
+        assert lease is not None
+        stopped.kill()
+        with socket.create_server((HOST, Address.parse(stopped.address).port)) as server:
+            server.settimeout(1)
+            with repeated(dial) as dialed, repeated(answer) as answered:
+                until = time.monotonic() + ATTACK_S
+                while time.monotonic() < until:
+                    assert_a_new_client_is_served(leader)
+                    lease.check()
+                    time.sleep(0.5)
+    assert dialed
+    assert answered
+    assert [term_of(leader), term_of(follower)] == [term] * 2
