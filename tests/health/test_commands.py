@@ -1,0 +1,87 @@
+"""The health check's rules for a command under ``tenure run``, on a manual clock."""
+
+from __future__ import annotations
+
+import itertools
+
+import pytest
+
+import tenure
+from tenure.core.values import Outcome
+from tenure.electors.reports.records import COMMAND_STEADY_S, STEADY_S
+from tenure.electors.reports.reporter import ElectionReporter
+from tests.electors.support_presence import Fleet, elections
+from tests.electors.support_presence import fleet as fleet
+
+pytestmark = pytest.mark.shows("R11")
+
+FAILING = ["election/consumer:failing"]
+FAILURE = "the command exited with status 3"
+STEP_S = 5
+
+
+class Replicas:
+    """Three replicas that take turns, and report their terms as ``tenure run`` does."""
+
+    def __init__(self, fleet: Fleet) -> None:
+        self._fleet = fleet
+        self._turns = itertools.cycle([self._join(f"replica-{number}") for number in range(3)])
+
+    def _join(self, node_id: str) -> tuple[tenure.Coordinator, ElectionReporter]:
+        process = self._fleet.process(node_id)
+        return process, ElectionReporter(process, "consumer", "command", tenure.ElectionOptions(lease_time=10))
+
+    def run(self, seconds: float, outcome: Outcome = Outcome.FAILED) -> list[list[str]]:
+        """Run the command on the next replica, and return the problems at each step."""
+        process, reporter = next(self._turns)
+        lease = process.acquire("consumer", lease_time=3600)
+        assert lease is not None
+        reporter.elected(lease)
+        seen = []
+        for _ in range(int(seconds / STEP_S)):
+            self._fleet.advance(STEP_S)
+            seen.append([each for each in self._fleet.problems() if not each.endswith("flapping")])
+        reporter.ended(lease, outcome, ChildProcessError(FAILURE))
+        lease.release(outcome)
+        if outcome is Outcome.CANCELLED:
+            reporter.leave()
+        self._fleet.advance(2)
+        return seen
+
+
+@pytest.mark.parametrize("lifetime_s", [5, 45, 200, COMMAND_STEADY_S - STEP_S])
+def test_command_that_keeps_dying_is_reported_without_a_gap(fleet: Fleet, lifetime_s: float) -> None:
+    replicas = Replicas(fleet)
+    for _ in range(3):
+        assert not any(replicas.run(lifetime_s))
+    assert all(problems == FAILING for problems in replicas.run(lifetime_s))
+    (problem,) = fleet.observer.problems()
+    assert problem.message == f"The command has failed 4 times in a row, last on replica-0: {FAILURE}"
+    election = elections(fleet.observer)["consumer"]
+    assert (election.kind, election.last_success, election.slots) == ("command", None, ())
+
+
+def test_command_that_dies_after_running_steadily_does_not_page(fleet: Fleet) -> None:
+    replicas = Replicas(fleet)
+    for _ in range(4):
+        assert not any(replicas.run(COMMAND_STEADY_S + STEP_S))
+
+
+@pytest.mark.parametrize(("lifetime_s", "proof_s"), [(5, STEADY_S), (45, 90)])
+def test_problem_ends_when_the_command_outlasts_its_failures_and_returns_with_the_next(
+    fleet: Fleet, lifetime_s: float, proof_s: float
+) -> None:
+    replicas = Replicas(fleet)
+    for _ in range(3):
+        replicas.run(lifetime_s)
+    *before, _, after = replicas.run(proof_s + STEP_S)
+    assert (all(problems == FAILING for problems in before), after) == (True, [])
+    assert fleet.problems() == FAILING
+
+
+def test_rolling_restart_is_no_sign_of_health(fleet: Fleet) -> None:
+    replicas = Replicas(fleet)
+    for _ in range(3):
+        replicas.run(200)
+    replicas.run(60, Outcome.CANCELLED)
+    assert replicas.run(STEP_S) == [FAILING]
