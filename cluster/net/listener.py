@@ -20,8 +20,9 @@ logger = logs.Logger(__name__)
 _HINTS: Final = {
     errno.EADDRINUSE: (
         "the port is in use",
-        "stop the node or other process that is using it, or choose another address with listen= or --listen; "
-        "if it is a copy of this program, start both in the same directory instead, so that they share one node",
+        "stop the node or other process that is using it, or choose another address with TENURE_LISTEN, listen= or "
+        "--listen; if it is a copy of this program, start both in the same directory instead, so that they share "
+        "one node",
     ),
     errno.EADDRNOTAVAIL: (
         "it is not an address of this machine",

@@ -43,7 +43,8 @@ class Guarded:
         control_read, self.control = os.pipe()
         self.status, status_write = os.pipe()
         self.deadline = boot_clock() + lease_s
-        settings = (control_read, status_write, self.deadline, term_lead, kill_lead, grace, keep_daemons, command_only)
+        switches = (keep_daemons, command_only, True)
+        settings = (control_read, status_write, self.deadline, term_lead, kill_lead, grace, *switches)
         with self.output.open("wb") as output:
             self.process = subprocess.Popen(
                 [*program, "-I", "-S", guard_program.__file__, *map(repr, settings), *command],

@@ -1,4 +1,4 @@
-"""Runs ``tenure lock`` against the Raft group in a test module's fixture ``group``."""
+"""Runs ``tenure lock`` or ``tenure run`` against the Raft group in a test module's fixture ``group``."""
 
 from __future__ import annotations
 
@@ -16,18 +16,21 @@ IGNORES_TERM = (sys.executable, str(Path(__file__).with_name("program_ignores_te
 
 
 class Locks:
-    """Starts ``tenure lock`` processes, and kills any that are still running on ``close``."""
+    """Starts processes of the tenure command ``command``, and kills any that are still running on ``close``."""
 
-    def __init__(self, group: NodeGroup, directory: Path) -> None:
+    def __init__(self, group: NodeGroup, directory: Path, command: str = "lock") -> None:
+        self._command = command
         self.endpoints = group.endpoints
         self._directory = directory
         self._started: list[subprocess.Popen[str]] = []
 
     def run(self, *arguments: str) -> subprocess.CompletedProcess[str]:
-        return tenure(["lock", *arguments], self._directory, env={"TENURE_CONNECT": self.endpoints})
+        return tenure([self._command, *arguments], self._directory, env={"TENURE_CONNECT": self.endpoints})
 
     def start(self, *arguments: str, stderr: int = subprocess.PIPE) -> subprocess.Popen[str]:
-        process = start(["lock", *arguments], self._directory, env={"TENURE_CONNECT": self.endpoints}, stderr=stderr)
+        process = start(
+            [self._command, *arguments], self._directory, env={"TENURE_CONNECT": self.endpoints}, stderr=stderr
+        )
         self._started.append(process)
         return process
 

@@ -13,16 +13,14 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from unittest import mock
 
 import pytest
 
 import tenure as api
-from tenure.cli.guarded import lock
-from tenure.cli.main import Signalled, actions_of, make_parser
+from tenure.cli.guarded.signals import Effect, Relay, Signals, until_signal
+from tenure.cli.main import Signalled
 from tenure.core.problems import NO_WORKER_S
-from tenure.electors.leadership.campaign import Campaign, Preference
-from tenure.electors.reports.status import read_elections, request_step_down
+from tenure.electors.reports.status import read_elections
 from tenure.health.elections import election_problems
 from tenure.runtime.steps import without_loop
 from tests.cli.support_cli import WITHIN_S, environ, fill, is_one_line, tenure
@@ -66,41 +64,28 @@ def test_a_long_wait_is_logged_by_default(locks: Locks, coordinator: api.Coordin
     assert waiting.wait(60) == 0
 
 
-@pytest.mark.shows("P15")
-def test_forever_outlasts_an_outage_and_the_longest_single_wait(monkeypatch: pytest.MonkeyPatch) -> None:
-    lease = object()
-    acquire = mock.AsyncMock(side_effect=[None, api.Unavailable("it is down", "wait"), None, lease])
-    run = mock.AsyncMock(return_value=0)
-    monkeypatch.setattr(Campaign, "acquire", acquire)
-    monkeypatch.setattr(lock, "run_under_lease", run)
-    monkeypatch.setattr(lock, "listen", asyncio.Queue)
-    monkeypatch.setattr(lock, "OUTAGE_PAUSE_S", 0.0)
-    parser = make_parser("lock", actions_of("lock")[""], "tenure")
-    args = parser.finish(
-        parser.parse_args(["patient", "--connect", "local", "--wait", "forever", "--lease-time", "10"])
-    )
-    assert asyncio.run(lock._lock(args, Preference())) == 0
-    assert lease in run.call_args.args
+def test_forever_names_the_command_that_replaces_it(locks: Locks) -> None:
+    refused = locks.run("daemon", "--wait", "forever", "--", "true")
+    assert (refused.returncode, is_one_line(refused.stderr)) == (2, True)
+    assert "run NAME -- COMMAND" in refused.stderr
+
+
+@pytest.mark.shows("R11")
+def test_waiting_lock_survives_a_signal_for_log_rotation(locks: Locks, coordinator: api.Coordinator) -> None:
+    with api.Lock(coordinator, "rotated"):
+        waiting = locks.start("rotated", "--wait", "120", "--", "sleep", "600")
+        eventually(lambda: coordinator.state("rotated").waiting, WITHIN_S)
+        waiting.send_signal(signal.SIGUSR1)
+        waiting.terminate()
+        assert waiting.wait(WITHIN_S) == 128 + signal.SIGTERM
 
 
 @pytest.mark.shows("P7")
-@pytest.mark.parametrize(
-    ("options", "seconds", "expected"),
-    [("--wait 60 --strategy ranked --preempt-after 5", "0", []), ("--wait forever", "600", ["dead"])],
-)
-def test_command_that_never_returns_is_a_problem_unless_it_completed(
-    locks: Locks, coordinator: api.Coordinator, tmp_path: Path, options: str, seconds: str, expected: list[str]
-) -> None:
-    name, started = f"gone-{seconds}", tmp_path / "started"
-    holder = locks.start(name, *options.split(), "--", "sh", "-c", f"touch {started}; exec sleep {seconds}")
-    if expected:
-        eventually(started.exists, WITHIN_S)
-        holder.terminate()
-    holder.wait(WITHIN_S)
-    (election,) = (each for each in without_loop(read_elections(coordinator)) if each.name == name)
-    limit = election.last_active.timestamp() + NO_WORKER_S
-    assert not election_problems([election], limit - 1)
-    assert [each.kind for each in election_problems([election], limit + 1)] == expected
+def test_command_that_has_completed_is_never_missed(locks: Locks, coordinator: api.Coordinator) -> None:
+    options = ("--wait", "60", "--strategy", "ranked", "--preempt-after", "5")
+    assert locks.run("done", *options, "--", "true").returncode == 0
+    (election,) = without_loop(read_elections(coordinator, "done"))
+    assert not election_problems([election], election.last_active.timestamp() + NO_WORKER_S + 1)
 
 
 def test_preemptible_command_steps_down_on_request(locks: Locks, coordinator: api.Coordinator, tmp_path: Path) -> None:
@@ -111,56 +96,6 @@ def test_preemptible_command_steps_down_on_request(locks: Locks, coordinator: ap
     eventually(lambda: any(each.standbys for each in without_loop(read_elections(coordinator, "maintained"))), 60.0)
     assert tenure(["step-down", "maintained", "--connect", locks.endpoints], tmp_path).returncode == 0
     assert ("an operator has asked" in first.communicate(timeout=60)[1], first.returncode) == (True, 75)
-
-
-@pytest.mark.shows("Q6")
-def test_forever_is_a_standby_again_after_a_preemption_and_a_step_down(
-    locks: Locks, coordinator: api.Coordinator, tmp_path: Path
-) -> None:
-    def start(rank: int) -> subprocess.Popen[str]:
-        options = f"stays --wait forever --strategy ranked --preempt-after 0.2 --rank {rank}".split()
-        return locks.start(*options, "--", "sh", "-c", f"echo {rank} >> {log}; exec sleep 600")
-
-    def await_terms(*ranks: str) -> None:
-        eventually(lambda: lines(log) == list(ranks), WITHIN_S)
-
-    def await_standby() -> None:
-        eventually(lambda: any(each.standbys for each in without_loop(read_elections(coordinator, "stays"))), WITHIN_S)
-
-    log = tmp_path / "log"
-    worse = start(2)
-    await_terms("2")
-    better = start(1)
-    await_terms("2", "1")
-    await_standby()
-    assert tenure(["step-down", "stays", "--for", "600", "--connect", locks.endpoints], tmp_path).returncode == 0
-    await_terms("2", "1", "2")
-    assert better.poll() is None
-    worse.terminate()
-    assert worse.wait(WITHIN_S) == 128 + signal.SIGTERM
-    await_terms("2", "1", "2", "1")
-
-
-@pytest.mark.shows("Q6", "Q12")
-def test_sigterm_during_a_step_down_ends_the_lock_and_is_not_repeated(
-    locks: Locks, coordinator: api.Coordinator, tmp_path: Path
-) -> None:
-    log = tmp_path / "log"
-    script = (
-        f"trap 'echo term >> {log}' TERM; trap 'echo end >> {log}; exit' WINCH; echo began >> {log}; "
-        "while :; do sleep 0.05; done"
-    )
-    options = ["leaves", "--wait", "forever", "--signal-command-only", "--grace", "120"]
-    holder = locks.start(*options, "--", "sh", "-c", script)
-    eventually(lambda: lines(log), WITHIN_S)
-    locks.start(*options, "--", "sleep", "600")
-    eventually(lambda: any(each.standbys for each in without_loop(read_elections(coordinator, "leaves"))), WITHIN_S)
-    without_loop(request_step_down(coordinator, "leaves"))
-    eventually(lambda: "term" in lines(log), WITHIN_S)
-    holder.terminate()
-    # Pending signals are delivered in the order of their numbers, so this one comes second.
-    holder.send_signal(signal.SIGWINCH)
-    assert (holder.wait(WITHIN_S), lines(log)) == (75, ["began", "term", "end"])
 
 
 @pytest.mark.parametrize("options", ["--rank 1", "--strategy random --preempt-after 5", "--strategy fifo --metadata 1"])
@@ -381,14 +316,14 @@ def test_min_lease_time_is_ignored_if_command_never_ran(
 
 def test_min_lease_time_is_ignored_if_signaled_during_grant(coordinator: api.Coordinator) -> None:
     async def ended_when_granted() -> None:
-        signals: asyncio.Queue[int] = asyncio.Queue()
+        signals: Signals = asyncio.Queue()
 
         async def grant() -> api.aio.Lease | None:
             lease = await coordinator.aio.acquire("ended", min_lease_time=60)
-            signals.put_nowait(signal.SIGTERM)
+            signals.put_nowait(Relay(signal.SIGTERM, signal.SIGTERM, Effect.STOP))
             return lease
 
-        await lock.until_signal(grant(), signals)
+        await until_signal(grant(), signals)
 
     with pytest.raises(Signalled) as raised:
         asyncio.run(ended_when_granted())

@@ -12,6 +12,9 @@ from unittest.mock import Mock
 import pytest
 
 from tenure.cli.guarded import lock
+from tenure.cli.guarded.bid import Bid
+from tenure.cli.guarded.guarded_command import GuardedCommand
+from tenure.cli.guarded.options import task_options
 from tenure.core.api.lease import AsyncLease
 from tenure.core.values import Outcome
 from tenure.electors.leadership.campaign import Preference
@@ -45,16 +48,12 @@ class ExpiredLease:
 def test_command_is_not_started_under_expired_lease(tmp_path: Path, known: bool) -> None:
     lease = ExpiredLease(known)
     args = argparse.Namespace(
-        lease_time=60.0, keep_daemons=False, signal_command_only=False, grace=1.0, rest=["touch", str(tmp_path / "ran")]
+        name="job", keep_daemons=False, signal_command_only=False, grace=1.0, rest=["touch", str(tmp_path / "ran")]
     )
 
-    async def run() -> int | None:
-        return await lock.run_under_lease(
-            lock.Bid(Mock(), argparse.Namespace(name="job", wait=0.0), Preference()),
-            cast("AsyncLease", lease),
-            args,
-            asyncio.Queue(),
-        )
+    async def run() -> int:
+        bid, command = Bid(Mock(), args, Preference()), GuardedCommand(task_options(args))
+        return await lock.run_under_lease(bid, cast("AsyncLease", lease), command, asyncio.Queue())
 
     assert asyncio.run(run()) == 1
     assert lease.released

@@ -36,6 +36,7 @@ COMMANDS: dict[str, str] = {
     "demo": "watch the other workers take over from a killed leader",
     "node": "run one node of a Raft group",
     "init": "set up a store, such as PostgreSQL or Redis",
+    "run": "keep a program running on one replica at a time",
     "lock": "run a command while holding a lease",
     "once": "run a command only once across all machines, such as a migration",
     "status": "show the members, leader and quorum of a Raft group",
@@ -56,7 +57,7 @@ COMMANDS: dict[str, str] = {
 # These commands need a Raft group.
 RAFT_COMMANDS = ("node", "status", "members", "transfer", "snapshot", "recover")
 # These commands run a user-supplied command, which follows "--".
-TAKES_COMMAND = ("lock", "once")
+TAKES_COMMAND = ("run", "lock", "once")
 # These commands may be the first to use a store.
 _MAY_CREATE_STORE = ("demo", "init", "web", *TAKES_COMMAND)
 _PACKAGES = {"group": RAFT_COMMANDS, "guarded": TAKES_COMMAND, "job_admin": ("jobs", "incident")}

@@ -1,8 +1,8 @@
-"""The guard process, which runs the command for ``tenure lock`` and stops it before the lease expires.
+"""The guard process, which runs the command of ``run``, ``lock`` or ``once``, and stops it before the lease expires.
 
-The guard is a separate program, so that the command is stopped even if ``tenure lock`` is paused or killed. It only
-depends on the lease's deadline and on the control pipe, which closes when ``tenure lock`` exits. It must not import any
-other tenure module, because it runs without site-packages on its path.
+The guard is a separate program, so that the command is stopped even if its parent, which holds the lease, is paused or
+killed. It only depends on the lease's deadline and on the control pipe, which closes when the parent exits. It must not
+import any other tenure module, because it runs without site-packages on its path.
 
 The guard terminates the command's entire session, which includes the process groups that ``timeout`` or a shell's job
 control create. Only Linux can list the members of a session, so on other systems the guard terminates just the
@@ -12,11 +12,11 @@ On Linux, the guard also terminates descendants in other sessions, such as the c
 them apart from daemons, so ``--keep-daemons`` leaves both running. It also leaves the background jobs of a command
 that has succeeded.
 
-``tenure lock`` writes these lines to the control pipe:
+The parent writes these lines to the control pipe:
 
 - ``deadline SECONDS``: set a new deadline, on the boot clock
 - ``signal N``: forward a signal to the command
-- ``stop N``: like ``end``, but with ``--signal-command-only``, the children are not signaled yet
+- ``stop N``: like ``end``, but with ``command_only``, the children are not signaled yet
 - ``end N``: send the signal to the whole session, followed by SIGKILL after the grace period
 
 The guard writes these lines to the status pipe:
@@ -282,19 +282,21 @@ class Guard:
     """Runs one command, keeps its ``State`` up to date, and sends the signals that ``decide`` returns.
 
     Args:
-        control: the read end of the pipe from the parent process, ``tenure lock``.
+        control: the read end of the pipe from the parent process.
         status: the write end of the pipe to the parent process.
         command_only: whether forwarded signals go only to the command, so that it can let its children finish.
+        hangup_stops: whether a SIGHUP that reaches the guard itself stops the command. To a daemon, it means a reload.
 
     Attributes:
         outlived: whether a process could not be killed and may still be running.
     """
 
-    def __init__(self, control: int, status: int, state: State, command_only: bool) -> None:
+    def __init__(self, control: int, status: int, state: State, command_only: bool, hangup_stops: bool) -> None:
         self.control: int | None = control
         self.status = status
         self.state = state
         self.command_only = command_only
+        self.hangup_stops = hangup_stops
         self.pid = 0
         self.outlived = False
         self._pending = b""
@@ -337,10 +339,15 @@ class Guard:
         """Start the command in a new session. Return 0 on success, an errno on failure, or ``_LATE``."""
         signal.set_wakeup_fd(self._wake_write, warn_on_full_buffer=False)
         signal.signal(signal.SIGCHLD, lambda *_: None)
-        # Signals that the parent process ignores, as under ``nohup``, stay ignored here and in the command.
-        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT):
+        stopping = [signal.SIGTERM, signal.SIGINT, signal.SIGQUIT]
+        if self.hangup_stops:
+            stopping.append(signal.SIGHUP)
+        # Log rotation often signals every process of a service, with ``systemctl kill`` or ``pkill -f``. The guard must
+        # survive that, because the command dies with it.
+        for number in (*stopping, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
+            # Signals that the parent process ignores, as under ``nohup``, stay ignored here and in the command.
             if signal.getsignal(number) != signal.SIG_IGN:
-                signal.signal(number, self._on_stop_signal)
+                signal.signal(number, self._on_stop_signal if number in stopping else lambda *_: None)
         self._is_subreaper = prctl(_PR_SET_CHILD_SUBREAPER, 1)
         error_read, error_write = os.pipe()
         own = os.getpid()
@@ -598,10 +605,11 @@ def main(argv: list[str]) -> int:
     control = int(argv[0])
     status = int(argv[1])
     deadline, term_lead, kill_lead, grace = map(float, argv[2:6])
-    keep_daemons, command_only = (flag == "True" for flag in argv[6:8])
-    guard = Guard(control, status, State(deadline, term_lead, kill_lead, grace, keep_daemons), command_only)
+    keep_daemons, command_only, hangup_stops = (flag == "True" for flag in argv[6:9])
+    state = State(deadline, term_lead, kill_lead, grace, keep_daemons)
+    guard = Guard(control, status, state, command_only, hangup_stops)
     try:
-        problem = guard.start(argv[8:])
+        problem = guard.start(argv[9:])
         if problem:
             guard.report("late" if problem == _LATE else f"failed {problem}")
             return 1

@@ -9,10 +9,27 @@ import subprocess
 import sys
 import time
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 
 from tenure.cli.guarded import guard as guard_program
 
 _KILL_TIMEOUT_S = 5.0
+
+
+@dataclass(frozen=True, slots=True)
+class CommandOptions:
+    """A command with its arguments, and how to stop it. ``guard.State`` and ``guard.Guard`` describe the settings.
+
+    Attributes:
+        leftovers_hint: the advice for a command that exits while its children are still running.
+    """
+
+    argv: Sequence[str]
+    grace: float
+    keep_daemons: bool
+    command_only: bool
+    hangup_stops: bool
+    leftovers_hint: str
 
 
 class GuardedCommand:
@@ -23,13 +40,18 @@ class GuardedCommand:
         ran: whether the command may have run.
         interrupted: the terminating signal that was forwarded to the command, or 0.
         must_exit: whether this process has received a terminating signal, even if that was too late to forward it.
+        gave_way: whether the command was stopped so that another process can take over.
+        lost: whether the command was stopped, or never started, because the lease was lost or about to expire.
         succeeded: completes when the command has exited with 0 uninterrupted. Its children may still be running.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, options: CommandOptions) -> None:
+        self.options = options
         self.reports: asyncio.Queue[list[str]] = asyncio.Queue()
         self.interrupted = 0
         self.must_exit = False
+        self.gave_way = False
+        self.lost = False
         self._loop = asyncio.get_running_loop()
         self.succeeded: asyncio.Future[None] = self._loop.create_future()
         self._guard: subprocess.Popen[bytes] | None = None
@@ -51,34 +73,24 @@ class GuardedCommand:
     def ran(self) -> bool:
         return self._guard is not None and not self._failed
 
-    def start(
-        self,
-        argv: Sequence[str],
-        environ: Mapping[str, str],
-        *,
-        deadline: float,
-        term_lead: float,
-        kill_lead: float,
-        grace: float,
-        keep_daemons: bool,
-        command_only: bool,
-    ) -> None:
+    def start(self, environ: Mapping[str, str], *, deadline: float, term_lead: float, kill_lead: float) -> None:
         """Start the guard, which starts the command.
 
         Args:
-            argv: the command and its arguments.
             environ: variables to add to the environment.
             deadline: the ``boot_clock`` time by which the command must have exited. The remaining arguments are
-                described in ``guard.Guard``.
+                described in ``guard.State``.
         """
         control_read, self._control = os.pipe()
         self._status, status_write = os.pipe()
         for fd in (control_read, status_write):
             os.set_inheritable(fd, True)
-        settings = [control_read, status_write, deadline, term_lead, kill_lead, grace, keep_daemons, command_only]
+        options = self.options
+        switches = (options.keep_daemons, options.command_only, options.hangup_stops)
+        settings = [control_read, status_write, deadline, term_lead, kill_lead, options.grace, *switches]
         try:
             self._guard = subprocess.Popen(
-                [sys.executable, "-I", "-S", guard_program.__file__, *map(repr, settings), *argv],
+                [sys.executable, "-I", "-S", guard_program.__file__, *map(repr, settings), *options.argv],
                 # Let the command inherit the file descriptors that this process inherited, such as a shell's
                 # ``<(...)``. Descriptors that Python opened are not inheritable, so they do not leak.
                 close_fds=False,
