@@ -2,24 +2,26 @@
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
+import os
 import re
 import signal
-import threading
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-import tenure
-from tenure.electors.reports.records import PROCESSES
-from tenure.electors.reports.status import request_step_down
-from tenure.runtime.steps import without_loop
-from tests.docs.markdown import examples, rows, typed
-from tests.docs.support_terminals import Reader, Terminal, as_replica, create_credentials, the_one_of
+from tests.docs.markdown import examples, typed
+from tests.docs.support_deployment import documents
+from tests.docs.support_terminals import (
+    Reader,
+    Terminal,
+    as_replica,
+    create_credentials,
+    needs,
+    the_one_of,
+    wait_for_more,
+)
 from tests.support import eventually
 from tests.support.nodes import free_ports
 from tests.support.project_files import read
@@ -27,7 +29,6 @@ from tests.support.project_files import read
 EXAMPLES = examples("docs/daemon.md")
 SHOP = "def consume_batch():\n    print('a batch', flush=True)\n"
 SHOPS = {"blocking": SHOP, "asyncio": f"async {SHOP}"}
-LOCK = typed("docs/daemon.md", "tenure lock")
 NUMBERS = (1, 2, 3)
 
 
@@ -74,107 +75,69 @@ def test_replicas_become_ready_and_hand_over(reader: Reader, form: str) -> None:
     assert leader.process.wait(60) == 0
 
 
-def test_daemon_with_its_own_loop_ends_its_tasks_before_the_successor_starts() -> None:
-    events: list[str] = []
-
-    class Daemon:
-        def __init__(self) -> None:
-            self._stopping = asyncio.Event()
-            self.shutdown = self._stopping.set
-
-        async def run(self) -> None:
-            await asyncio.wait([asyncio.create_task(self._task())])
-
-        async def _task(self) -> None:
-            events.append("began")
-            await self._stopping.wait()
-            await asyncio.sleep(0.2)
-            events.append("ended")
-
-    def printed(coordinator: tenure.Coordinator) -> Any:
-        names = {"asyncio": asyncio, "tenure": tenure, "coordinator": coordinator.aio, "Daemon": Daemon}
-        exec(EXAMPLES["own-loop"], names)
-        return names["consume"]
-
-    def step_down() -> None:
-        eventually(lambda: events and len(list(one.records.list(PROCESSES.decode()))) == 2, 60.0)
-        without_loop(request_step_down(one, "consumer"))
-        eventually(lambda: events.count("began") == 2, 60.0)
-
-    async def main() -> None:
-        leaders = [printed(one), printed(two)]
-        for each in leaders:
-            each.start()
-        try:
-            await asyncio.to_thread(step_down)
-            assert events == ["began", "ended", "began"]
-        finally:
-            for each in leaders:
-                await each.close()
-
-    url = "memory://own-loop"
-    with tenure.connect(url, node_id="one") as one, tenure.connect(url, node_id="two") as two:
-        asyncio.run(main())
+@pytest.mark.shows("P15", "R10")
+def test_three_terminals_elect_one_and_hand_over(tmp_path: Path) -> None:
+    with Reader(tmp_path) as reader:
+        reader.run(typed("docs/daemon.md", "openssl rand"))
+        export, line = typed("docs/daemon.md", "tenure run clock").splitlines()
+        replicas = [reader.start(f"{export}\nexec env {line.replace('7101', f'710{number}')}") for number in NUMBERS]
+        leader = the_one_of(replicas, "this replica leads 'clock'")
+        standbys = [each for each in replicas if each is not leader]
+        elections = f"{export}\n" + typed("docs/daemon.md", "tenure elections")
+        eventually(lambda: all(f":{each.process.pid}" in reader.run(elections) for each in replicas), 60.0)
+        leader.process.send_signal(signal.SIGINT)
+        the_one_of(standbys, "this replica leads 'clock'")
+        assert leader.process.wait(60) == 0
 
 
-@pytest.mark.shows("Q7")
-def test_blocking_daemon_hands_over_when_it_dies_and_is_shut_down_when_it_must_stop() -> None:
-    events: list[str] = []
-
-    class Daemon:
-        def __init__(self) -> None:
-            self._stopping = threading.Event()
-            self.shutdown = self._stopping.set
-
-        def run(self) -> None:
-            events.append("began")
-            if len(events) == 1:
-                raise ConnectionError("the daemon has died")
-            self._stopping.wait()
-            events.append("ended")
-
-    def printed(coordinator: tenure.Coordinator) -> Any:
-        names = {"tenure": tenure, "coordinator": coordinator, "Daemon": Daemon}
-        exec(EXAMPLES["own-thread"], names)
-        return names["consume"]
-
-    url = "memory://own-thread"
-    with tenure.connect(url, node_id="one") as one, tenure.connect(url, node_id="two") as two:
-        with contextlib.closing(printed(one)) as first, contextlib.closing(printed(two)) as second:
-            first.start()
-            eventually(lambda: events, 60.0)
-            second.start()
-            eventually(lambda: len(events) == 2, 60.0, "another daemon runs")
-        assert events[-1] == "ended"
+def test_program_returns_to_the_preferred_replica(tmp_path: Path) -> None:
+    line = "exec " + typed("docs/daemon.md", "--rank 1").replace("after 30", "after 0.2")
+    with Reader(tmp_path, TENURE_CONNECT="sqlite:///tenure.db") as reader:
+        reader.save("consume", read("deploy/daemon/consume"))
+        worse = the_one_of([reader.start(line.replace("rank 1", "rank 2"))], "working with token")
+        the_one_of([reader.start(line)], "working with token")
+        assert "stopping" in worse.printed()
 
 
-@pytest.mark.shows("P15")
-def test_command_waits_for_its_nodes_and_is_an_election(reader: Reader) -> None:
-    reader.save("consume", "#!/bin/sh\necho consuming\nexec sleep 600\n")
-    locks = [reader.start(as_replica(f"TENURE_TIMEOUT=2 {LOCK}", number)) for number in (1, 2)]
-    eventually(lambda: all("still waiting for the lease" in each.printed() for each in locks), 60.0)
-    start_replicas(reader, typed("docs/daemon.md", "tenure node"))
-    leader = the_one_of(locks, "consuming")
-    (standby,) = (each for each in locks if each is not leader)
-    eventually(lambda: f":{standby.process.pid}" in reader.run(as_replica("tenure elections consumer", 1)), 60.0)
-    reader.run(as_replica("tenure step-down consumer", 1))
-    the_one_of([standby], "consuming")
-
-
-@pytest.mark.shows("P15")
-@pytest.mark.shows("Q6")
-@pytest.mark.parametrize(("status", "of_lock"), [(3, 3), (0, 1)])
-def test_health_reports_a_command_that_keeps_exiting(tmp_path: Path, status: int, of_lock: int) -> None:
+@pytest.mark.shows("P15", "Q6")
+@pytest.mark.parametrize("status", [3, 0])
+def test_health_reports_a_command_that_keeps_exiting(tmp_path: Path, status: int) -> None:
     with Reader(tmp_path, TENURE_CONNECT="sqlite:///tenure.db") as reader:
         reader.save("consume", f"#!/bin/sh\nexit {status}\n")
-        for number in NUMBERS:
-            reader.run(f"TENURE_NODE_ID=replica-{number} {LOCK}", of_lock)
-        assert f"the command exited with status {status}" in reader.run("tenure health", 1)
+        replica = reader.start("exec tenure run consumer -- ./consume")
+        # The third failure has been published by the time of the fourth.
+        the_one_of([replica], "a standby again in 8 s")
+        assert re.search(
+            f"The command has failed .* the command exited with status {status}", reader.run("tenure health", 1)
+        )
+        assert replica.process.poll() is None
 
 
-def test_the_files_of_the_guide_have_what_the_page_changes() -> None:
-    for files, change in rows("docs/daemon.md"):
-        for name in re.findall("`(.+?)`", files):
-            text = read(f"deploy/embedded/{name}")
-            assert all(old in text for old in re.findall(r"(?:Replace|Remove|and|Service) `(.+?)`", change)), name
-            assert name == "services.yaml" or "8000" in text
+def test_printed_check_replaces_a_program_that_hangs(tmp_path: Path) -> None:
+    needs("curl")
+    script = typed("docs/daemon.md", "curl").replace("8080/health", "7101/")
+    with Reader(tmp_path, TENURE_CONNECT="sqlite:///tenure.db") as reader:
+        reader.save("consume", "#!/bin/sh\necho $$ > pid\nexec python -m http.server --bind 127.0.0.1 7101\n")
+        script = script.replace("sleep 30", "until curl -s 127.0.0.1:7101 >/dev/null; do sleep 0.1; done")
+        reader.save("checked", script.replace("sleep 5", "sleep 0.1").replace("5 --retry 2", "4"))
+        replica = reader.start("exec tenure run consumer -- ./checked")
+        eventually(lambda: replica.printed().count("GET /") > 2, 60.0, "the program passes its checks")
+        os.kill(int((tmp_path / "pid").read_text()), signal.SIGSTOP)
+        the_one_of([replica], "exited with status 137")
+        wait_for_more(replica, "GET /")
+
+
+def test_manifests_are_those_of_the_guide_without_its_web_server() -> None:
+    discovery, _, budget = documents("deploy/embedded/services.yaml")
+    (stateful_set,) = documents("deploy/embedded/statefulset.yaml")
+    (container,) = stateful_set["spec"]["template"]["spec"]["containers"]
+    container["image"] = "consumer:1.0"
+    container["env"] = [each for each in container["env"] if not each["name"].startswith("SHOP_")]
+    container["readinessProbe"]["httpGet"]["path"] = "/ready"
+    container["livenessProbe"]["httpGet"]["path"] = "/metrics"
+    del container["lifecycle"]
+    assert documents("deploy/daemon/kubernetes.yaml") == [discovery, budget, stateful_set]
+
+
+def test_compose_file_of_the_guide_has_what_the_page_changes() -> None:
+    assert all(old in read("deploy/embedded/compose.yaml") for old in (":8000/readyz", "SHOP_PASSWORD"))

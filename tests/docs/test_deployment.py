@@ -40,8 +40,8 @@ def commands_of_units() -> Iterator[tuple[str, list[str], dict[str, str]]]:
         text = read(name)
         (line,) = re.findall(rf"^ExecStart={PROGRAM} (.*)$", text, re.MULTILINE)
         environ = variables("\n".join(re.findall(r"^Environment=(.*)$", text, re.MULTILINE)))
-        for path in re.findall(r"^EnvironmentFile=/etc/tenure/(.*)$", text, re.MULTILINE):
-            environ |= variables(read(f"deploy/systemd/{path}"))
+        for path in re.findall(r"^EnvironmentFile=/etc/\w+/(.*)$", text, re.MULTILINE):
+            environ |= variables(read(str(Path(name).with_name(path))))
         yield name, shlex.split(line), environ
 
 
@@ -55,7 +55,7 @@ def accept(where: str, words: list[str], environ: dict[str, str], secrets: Path)
     """Check that the CLI parses a command line, using ``secrets`` in place of the secret file that it must have."""
     (action,) = actions_of(words[0]).values()
     parser = make_parser(words[0], action, where)
-    here = {key: re.sub(r"^/.+\.secrets$", str(secrets), value) for key, value in environ.items()}
+    here = {key: re.sub(r"^/.+\.secrets?$", str(secrets), value) for key, value in environ.items()}
     args = parser.finish(parser.parse_args(words[1 : words.index("--") if "--" in words else None]), here)
     if words[0] == "node":
         config = read_config(args)
@@ -72,7 +72,7 @@ def secrets(tmp_path: Path) -> Path:
 
 def test_systemd_unit_commands_parse(secrets: Path) -> None:
     found = list(commands_of_units())
-    assert {words[0] for _, words, _ in found} == {"node", "lock"}
+    assert {words[0] for _, words, _ in found} == {"node", "run"}
     for command in found:
         accept(*command, secrets)
 

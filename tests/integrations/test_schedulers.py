@@ -1,4 +1,4 @@
-"""Run the documented commands that wrap other libraries' schedulers in ``tenure lock``, with a real Redis."""
+"""Run the documented commands that wrap other libraries' schedulers in ``tenure run``, with a real Redis."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ pytest.importorskip("periodiq", reason="needs the dependency group full")
 
 
 LINES = [
-    *typed("docs/integrations/others.md", "tenure lock").splitlines(),
-    typed("docs/integrations/celery.md", "tenure lock"),
+    *typed("docs/integrations/others.md", "tenure run").splitlines(),
+    typed("docs/integrations/celery.md", "tenure run"),
 ]
 RQ = """
 import os, rq.cron
@@ -59,7 +59,7 @@ from django_celery_beat.models import IntervalSchedule, PeriodicTask
 interval = IntervalSchedule.objects.create(every=1, period="seconds")
 PeriodicTask.objects.create(name="refresh", task="refresh", interval=interval)
 """
-# Maps each lock name to the application's file name, its source, and the Redis key that a sent task creates.
+# Maps each election to the application's file name, its source, and the Redis key that a sent task creates.
 APPLICATIONS = {
     "rq-cron": ("cron_config.py", RQ, "rq:queue:default"),
     "taskiq": ("app.py", TASKIQ, "taskiq"),
