@@ -15,7 +15,7 @@ from pathlib import Path
 from random import Random
 
 from bench.report import ROOT, argument_parser, print_line
-from tests.system.platforms import images, kubelets, standalone, systemd
+from tests.system.platforms import daemon, images, kubelets, standalone, systemd
 from tests.system.platforms.operations import GOOD_ROLLOUTS, OPERATIONS, draw
 from tests.system.platforms.recorder import Recorder
 from tests.system.platforms.service import Compose, Kubernetes, Service
@@ -24,7 +24,7 @@ from tests.system.platforms.trial import Trial
 from tests.system.year.datacenter import Halted
 
 PLATFORMS = ("statefulset", "deployment", "compose")
-FIXED_RUNS = ("standalone", "systemd")
+FIXED_RUNS = ("standalone", "systemd", "daemon")
 OPERATION_LIST = "\n".join(f"  {name:17}{operation.__doc__}" for name, (operation, _) in OPERATIONS.items())
 DESCRIPTION = f"""\
 Runs the files in deploy/ with the commands that the docs print, under Compose or on a new cluster of three kubelets.
@@ -39,12 +39,13 @@ logged a warning, and `tenure health` ends without a problem. Pauses, failed req
 process depend on the machine's load, and are only reported.
 
 `standalone` instead runs the standalone nodes with their restore, and the Kubernetes Lease backend from inside pods.
-`systemd` runs three nodes and their workers as systemd units, and stops, kills and reboots them.
+`systemd` runs three nodes and their workers as systemd units, and stops, kills and reboots them. It then
+does the same with the unit of docs/daemon.md. `daemon` takes that page's container through a rollout and a crash.
 """
 EPILOG = """\
 Requires a Docker engine on this Linux machine, the tools of `.ci/install-tools DIRECTORY docker`, and the dependency
 groups `test` and `integrations`. The containers use a new internal network. Only the images stay, and they replace any
-that are named tenure:0.1.0, shop:1.0 or shop:1.1.
+that are named tenure:0.1.0, shop:1.0, shop:1.1 or consumer:1.0.
 
     python -m tests.system.platforms statefulset --seed 7                30 random operations
     python -m tests.system.platforms deployment drain crash --keep logs  two operations, and keep the logs
@@ -125,9 +126,11 @@ def run(options: argparse.Namespace, stack: ExitStack) -> list[str]:
         images.build_systemd(shell)
         stack.enter_context(internal_network(shell, network))
         systemd.units(shell, network)
+        systemd.daemon_unit(shell, network)
         return []
 
-    needed = (images.NODE, images.LEASE_CLIENT) if options.platform == "standalone" else images.RELEASES
+    special = {"standalone": (images.NODE, images.LEASE_CLIENT), "daemon": (images.NODE, images.DAEMON)}
+    needed = special.get(options.platform, images.RELEASES)
     image_ids = images.build(shell, needed, save=options.platform != "compose")
     subnet = stack.enter_context(internal_network(shell, network))
     recorder = Recorder(logs)
@@ -142,6 +145,9 @@ def run(options: argparse.Namespace, stack: ExitStack) -> list[str]:
             standalone.leases_from_pods(shell)
             standalone.nodes_under_compose(shell, network)
             standalone.nodes_on_kubernetes(shell)
+            return []
+        if options.platform == "daemon":
+            daemon.on_kubernetes(shell, f"{subnet}.0.1", machines)
             return []
         service = Kubernetes(shell.inside("my-shop"), options.platform, machines)
     return operate(Trial(service, recorder), options.operations, options.seed)

@@ -21,6 +21,7 @@ BUILD_LIMIT_S = 1800
 RELEASES = ("shop:1.0", "shop:1.1")
 NODE = "tenure:0.1.0"
 LEASE_CLIENT = "tenure-test-leases:1"
+DAEMON = "consumer:1.0"
 SYSTEMD = "tenure-test-systemd:1"
 
 
@@ -77,6 +78,11 @@ def build(shell: Shell, images: tuple[str, ...], *, save: bool) -> list[str]:
             shell.run(printed.replace("docker build", BUILD), limit_s=BUILD_LIMIT_S)
             shell.run(f"docker tag {NODE} tenure-test-node:{tag}; docker tag {RELEASES[0]} tenure-test-shop:{tag}")
         for image in images:
+            if image == DAEMON:
+                # This one starts from NODE, which must come before it. Its program reports to the test.
+                shell.run("install image/consume.py deploy/daemon/consume")
+                shell.run(typed("docs/daemon.md", "docker build").splitlines()[-1].replace("docker build", BUILD))
+                continue
             shell.run(f"{BUILD} -f image/Containerfile --build-arg TAG={tag} --target {stages[image]} -t {image} .")
         if save:
             shell.run(f"docker save --output images.tar tenure-test-pause:1 {' '.join(images)}")

@@ -1,8 +1,9 @@
-"""Follows the section on systemd in docs/deployment.md, on three containers whose first process is systemd."""
+"""Follows the sections on systemd in docs/deployment.md and docs/daemon.md, on three containers that run systemd."""
 
 from __future__ import annotations
 
 import json
+import re
 import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -75,7 +76,7 @@ def _boot(shell: Shell, network: str) -> Iterator[Machines]:
         yield machines
     finally:
         for host in HOSTS:
-            machines.succeeds(host, "journalctl --no-pager --unit tenure --unit worker")
+            machines.succeeds(host, "journalctl --no-pager --unit tenure --unit worker --unit consumer")
         shell.succeeds(f"docker rm --force {' '.join(machines.containers.values())}")
 
 
@@ -123,7 +124,7 @@ def units(shell: Shell, network: str) -> None:
         host, token = _hand_over(machines, "stop", host, token)
         machines.run(stopped, "systemctl start worker")
 
-        print_line("killing a node and the worker's `tenure lock`")
+        print_line("killing a node and the worker's `tenure run`")
         _kill(machines, host, "tenure")
         _kill(machines, host, "worker")
         machines.await_nodes()
@@ -138,3 +139,76 @@ def units(shell: Shell, network: str) -> None:
         machines.await_worker(after=token)
         if overlaps := [event for event in machines.events() if event[0] == "overlap"]:
             raise Halted(f"two workers ran at once: {overlaps}")
+
+
+def _journal(machines: Machines, host: str) -> str:
+    return machines.run(host, "journalctl --no-pager --output cat --unit consumer")
+
+
+def _await_daemon(machines: Machines, after: int) -> tuple[str, int]:
+    """Return the host and the token of the first program that works with a token above ``after``."""
+
+    def working() -> list[tuple[str, int]]:
+        return [
+            (host, int(token))
+            for host in HOSTS
+            for token in re.findall(r"^working with token (\d+)$", _journal(machines, host), re.MULTILINE)
+            if int(token) > after
+        ]
+
+    return min(wait(working, "a new program works"), key=lambda each: each[1])
+
+
+def _signal_daemon(machines: Machines, leader: str, commands: str) -> None:
+    """Run the commands on every machine, and check that they reload the program, and end no process."""
+    print_line(commands.strip())
+    processes = "pgrep --uid consumer --full 'tenure|consume'"
+    before = [machines.run(host, processes) for host in HOSTS]
+    reloads = _journal(machines, leader).count("reloading\n")
+    received = {host: _journal(machines, host).count("received SIGHUP") for host in HOSTS}
+    for host in HOSTS:
+        machines.run(host, commands)
+    wait(lambda: _journal(machines, leader).count("reloading\n") > reloads, "the program reloads")
+    wait(lambda: all(_journal(machines, it).count("received SIGHUP") > received[it] for it in HOSTS), "all are told")
+    # A shell's child has its parent's command line for a moment.
+    wait(lambda: [machines.run(host, processes) for host in HOSTS] == before, "the same processes run", 10)
+
+
+def daemon_unit(shell: Shell, network: str) -> None:
+    with _boot(shell, network) as machines:
+        print_line("installing the unit of docs/daemon.md")
+        shell.run(typed("docs/daemon.md", "openssl rand"))
+        shell.run(r"sed -i 's/10[.]0[.]0[.]/tenure-/g' deploy/daemon/tenure.env")
+        for host in HOSTS:
+            machines.run(host, typed("docs/daemon.md", "systemctl enable"))
+        host, token = _await_daemon(machines, after=0)
+        _signal_daemon(machines, host, "systemctl reload consumer")
+        _signal_daemon(machines, host, typed("docs/daemon.md", "systemctl kill"))
+        _signal_daemon(machines, host, "systemctl kill --signal HUP consumer")
+
+        print_line("systemctl stop consumer")
+        machines.run(host, "systemctl stop consumer")
+        if "\nstopping\n" not in _journal(machines, host) or machines.succeeds(host, "systemctl is-failed consumer"):
+            raise Halted("`systemctl stop` did not let the program finish, or has left the unit failed")
+        stopped = host
+        host, token = _await_daemon(machines, after=token)
+        machines.run(stopped, "systemctl start consumer")
+        check = typed("docs/daemon.md", "/opt/tenure/bin/tenure health")
+        wait(lambda: all(machines.succeeds(each, check) for each in HOSTS), "`tenure health` reports no problem")
+
+        print_line("killing `tenure run`")
+        _kill(machines, host, "consumer")
+        _, token = _await_daemon(machines, after=token)
+        wait(lambda: all(machines.succeeds(each, check) for each in HOSTS), "`tenure health` reports no problem")
+
+        print_line("rebooting all machines")
+        group = check.replace("tenure health", "tenure status").strip() + " | grep '^cluster id'"
+        cluster_id = machines.run(host, group)
+        containers = " ".join(machines.containers.values())
+        shell.run(f"docker stop --timeout 120 {containers}; docker start {containers}")
+        machines.await_boot()
+        wait(lambda: all(machines.succeeds(each, check) for each in HOSTS), "`tenure health` reports no problem")
+        running = "pgrep --uid consumer --full '^/bin/sh /usr/local/bin/consume'"
+        wait(lambda: sum(machines.succeeds(each, running) for each in HOSTS) == 1, "the program runs on one machine")
+        if machines.run(host, group) != cluster_id:
+            raise Halted("the reboot has lost the group")

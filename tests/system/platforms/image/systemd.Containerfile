@@ -1,6 +1,6 @@
 # A machine with systemd, tenure in /opt/tenure, and the program of deploy/systemd/worker.service. See images.py.
 FROM python:3.13
-RUN apt-get -qq update && apt-get -qq install --no-install-recommends systemd python3-venv && apt-get clean
+RUN apt-get -qq update && apt-get -qq install --no-install-recommends systemd procps python3-venv && apt-get clean
 WORKDIR /source
 COPY pyproject.toml setup.py MANIFEST.in README.md LICENSE install.sh ./
 COPY cluster cluster
