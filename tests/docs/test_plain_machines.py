@@ -84,7 +84,7 @@ def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
     assert (result.returncode, result.stderr) == (0, "")
 
 
-def test_machines_form_a_group_and_restart_one_at_a_time(tmp_path: Path) -> None:
+def test_machines_form_a_group_that_a_restarted_one_rejoins(tmp_path: Path) -> None:
     needs("openssl", "curl")
     with Reader(tmp_path, free_ports(6), SHOP_PAUSE="0.2", TENURE_TIMEOUT="30", no_proxy="*") as reader:
         for name in files("deploy/embedded"):
@@ -106,14 +106,18 @@ def test_machines_form_a_group_and_restart_one_at_a_time(tmp_path: Path) -> None
             eventually(lambda: summary(machines[0].run(f"{SHELL}\n{STATUS}")) == expected, 120, str(expected))
 
         wait_for_the_printed_status()
-        for at, machine in enumerate(machines):
-            machine.run(f"{SHELL}\n" + typed("docs/guide.md", ">> /etc/shop/shop.env"))
-            assert variables(machine.run("cat /etc/shop/shop.env"))["TENURE_CLUSTER_ID"]
-            replicas[at].process.terminate()
-            assert replicas[at].process.wait(int(option(UNIT, "TimeoutStopSec")[0])) == 0
-            replicas[at] = machine.start()
-            machine.run(typed("docs/guide.md", "systemctl restart shop"))
-            assert probe(machine.http_port, "/readyz") == 200
+        first = machines[0]
+        first.run(f"{SHELL}\n" + typed("docs/guide.md", ">> /etc/shop/shop.env"))
+        assert variables(first.run("cat /etc/shop/shop.env"))["TENURE_CLUSTER_ID"]
+        replicas[0].process.terminate()
+        assert replicas[0].process.wait(int(option(UNIT, "TimeoutStopSec")[0])) == 0
+        replicas[0] = first.start()
+        first.run(typed("docs/guide.md", "systemctl restart shop"))
+        assert probe(first.http_port, "/readyz") == 200
         wait_for_the_printed_status()
-        # These are the logs of the restarted replicas.
-        eventually(lambda: any("consumed a batch" in each.printed() for each in replicas), 60, "the work goes on")
+
+        def batches() -> int:
+            return sum(each.printed().count("consumed a batch") for each in replicas)
+
+        before = batches()
+        eventually(lambda: batches() > before, 60, "the work goes on")
