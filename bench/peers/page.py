@@ -247,18 +247,17 @@ def read_table(page: str, corner: str) -> dict[str, dict[str, str]]:
 
 
 def readme_throughput(page: str) -> str:
-    def best(kind: str, name: str) -> str:
-        rates = [row[name].partition("<br>")[0] for row in read_table(page, kind).values() if row[name]]
-        return max(rates, key=lambda rate: int(rate.replace(",", "")), default="")
+    """Compare the nodes with etcd under the load that is closest to many separate processes."""
 
-    alone = read_table(page, ALONE.title)
-    separate = read_table(page, "Acquires/s")[UNPIPELINED.title]
-    body = [
-        [name, separate[name].partition("<br>")[0], *(best(kind, name) for kind in alone)] for name in SERVERS.values()
-    ]
-    body += [[f"{name} alone", "", *(row[name] for row in alone.values())] for name in TABLES.values()]
-    head = [f"Acquires/s, {UNPIPELINED.arguments[0]} clients", *(f"{kind}, pipelined" for kind in alone)]
-    return rows(["", *head], body)
+    def rate(table: str, system: str) -> str:
+        return read_table(page, table)[UNPIPELINED.title][system].partition("<br>")[0]
+
+    return (
+        f"The nodes, whose lease table is written in Cython, can serve far more: in short bursts from "
+        f"{UNPIPELINED.arguments[0]} C clients without encryption, {rate('Acquires/s', 'tenure')} acquires or "
+        f"{rate('Renewals/s', 'tenure')} renewals a second, where etcd serves {rate('Acquires/s', 'etcd')} or "
+        f"{rate('Renewals/s', 'etcd')}."
+    )
 
 
 def readme_locks(page: str) -> str:
@@ -273,7 +272,7 @@ def readme_locks(page: str) -> str:
 
 
 def readme_tables(page: str) -> dict[str, str]:
-    """Return the README's tables. Their figures are copied from the text of the page, so that the two always agree."""
+    """Return the README's measured parts. Their figures are copied from the text of the page, so that the two always agree."""
     return {"throughput": readme_throughput(page), "locks": readme_locks(page)}
 
 

@@ -52,14 +52,13 @@ def test_a_new_measurement_reaches_every_lock_of_the_readme() -> None:
     assert page.readme_locks(after).count("| 12,345 | 12,345 |") == len(page.IN_README)
 
 
-def test_the_readme_shows_each_system_at_its_best_load() -> None:
+def test_the_readme_compares_the_nodes_at_one_load() -> None:
     results = measured_at(900, "throughput")
-    results["16x64"]["etcd"][0] = figures(900)[0] | {"acquire_per_s": 2000}
-    results["16x256"]["tenure"] = figures(3000)
+    results["256x1"]["tenure"] = figures(3000)
     results["16x256"]["etcd"] = figures(None)
     after = page_with("throughput", results)
     assert "Failed measurements: 1." in after
-    assert "| tenure | 900 | 3,000 | 3,000 |\n| etcd | 900 | 2,000 | 900 |" in page.readme_throughput(after)
+    assert "3,000 acquires or 3,000 renewals a second, where etcd serves 900 or 900." in page.readme_throughput(after)
 
 
 def test_only_a_grant_to_another_process_is_a_handover() -> None:

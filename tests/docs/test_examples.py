@@ -10,7 +10,7 @@ import pytest
 
 import tenure
 from tenure.cli.child_process import free_ports
-from tests.docs.markdown import examples, markdown_files, typed
+from tests.docs.markdown import blocks, examples, markdown_files, typed
 from tests.docs.support_pages import PRINTED
 from tests.docs.support_terminals import Reader, as_replica, create_credentials, the_one_of
 from tests.support import eventually
@@ -52,6 +52,24 @@ def test_second_process_takes_over_with_a_higher_token(tmp_path: Path, how: sign
         assert old < new
         if how == signal.SIGINT:
             assert first.process.returncode == 0
+
+
+def test_health_check_reports_the_failure_that_the_readme_provokes(tmp_path: Path) -> None:
+    (output,) = (block.text for block in blocks("README.md") if block.text.startswith("$ tenure health"))
+    command, *printed = output.splitlines()
+    with Reader(tmp_path, free_ports(9)) as reader:
+        reader.save("leader.py", EXAMPLES["election"])
+        the_one_of([reader.start("exec python leader.py")], "leader.elected")
+        reader.run(re.findall(r"`(mkdir .*?)`", read("README.md"))[0])
+
+        def shown() -> list[str]:
+            return [without_values(line) for line in reader.run(f"{command[2:]} || true").splitlines()]
+
+        eventually(lambda: shown() == [without_values(line) for line in printed], 60, "the output is as printed")
+
+
+def without_values(line: str) -> str:
+    return re.sub(r"\S*\d\S*", "N", line)
 
 
 def test_standalone_nodes_do_not_reuse_the_data_of_the_first_example() -> None:
