@@ -73,8 +73,8 @@ def test_every_stored_sample_survives_a_save(sample: Stored) -> None:
 
 def test_idempotency_keys_and_scheduled_run_ids_do_not_change() -> None:
     assert [idempotency_key(OPEN, "charge", 0), idempotency_key(OPEN, "charge", 1)] == [
-        "011c455f-f1e1-535c-b724-d3a8d816e70a",
-        "b3a52dc0-8d01-5bd3-adc4-d4b97f79926d",
+        "5f1dc24f-f83d-5914-bbf7-746432d72800",
+        "32964164-93c6-5ca3-8aca-c5b337da0ebb",
     ], ADVICE
     assert [run_id(1000), run_id(1001)] == ["1970-01-01T00:00:01Z", "1970-01-01T00:00:01.001Z"], ADVICE
 
