@@ -1,4 +1,4 @@
-"""The site's search finds the right page first for the terms that users bring from other tools."""
+"""The site's search finds the right page for the terms of other tools, and for what people in trouble type."""
 
 from __future__ import annotations
 
