@@ -71,6 +71,7 @@ class Target:
     clocks: bool
     max_connections: int
 
+    @delaying_forks()
     def store(self) -> Store:
         """Create the adapter without opening it. Raise ``UsageError`` if the adapter rejects the URL."""
         try:
