@@ -272,7 +272,7 @@ def readme_locks(page: str) -> str:
 
 
 def readme_tables(page: str) -> dict[str, str]:
-    """Return the README's measured parts. Their figures are copied from the text of the page, so that the two always agree."""
+    """Return the README's measured parts. Their figures are copied from the page, so that the two always agree."""
     return {"throughput": readme_throughput(page), "locks": readme_locks(page)}
 
 

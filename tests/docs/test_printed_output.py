@@ -10,6 +10,7 @@ from __future__ import annotations
 import ast
 import errno
 import functools
+import itertools
 import os
 import re
 from collections.abc import Iterator
@@ -24,7 +25,7 @@ PAGES = [page for page in sorted(markdown_files()) if page.startswith(("README",
 INTERNALS = ("docs/architecture.md", "docs/protocol.md", "docs/raft.md", "docs/storage.md")
 # A phrase ends at a placeholder or at punctuation, so a page may leave out the rest of a message.
 PHRASE_END = re.compile(r"%[\d.,-]*[a-z]|\{[^{}]*\}|[.,:;?!](?: |$)|\n|  +")
-WORDS = re.compile(r"(?<![\w=/.'-])[A-Za-z][a-z]*(?: [a-z]+)+(?![\w=/-])")
+WORDS = re.compile(r"(?<![\w=/.'-])[a-z]+(?: [a-z]+)+(?![\w=/-])")
 LOG_EVENT = re.compile(r"(?:^| )([a-z_]+)\.([a-z_]+) (?=[a-z_]+=)")
 # The application's own exception, or another program's output that a message quotes.
 FOREIGN = re.compile(r"\b\w*(?:Error|Exception|Timeout)\b: .*|\[Errno \d+\].*")
@@ -50,18 +51,17 @@ def known_strings() -> frozenset[str]:
 
 @functools.cache
 def known_phrases() -> frozenset[str]:
-    return frozenset(phrase.strip(" '()") for text in known_strings() for phrase in PHRASE_END.split(text))
+    return frozenset(phrase.strip(" '()").lower() for text in known_strings() for phrase in PHRASE_END.split(text))
 
 
-def is_label_and_value(words: str) -> bool:
-    """Return whether two words are like "election consumer"."""
-    label, *values = words.split()
-    return len(values) == 1 and label in known_phrases()
+def are_labels_and_values(words: str) -> bool:
+    """Return whether at least every other word is a whole phrase of the product, as in "election consumer"."""
+    return all(known_phrases() & set(pair) for pair in itertools.pairwise(words.split()))
 
 
 def unknown_wording(line: str) -> list[str]:
     """Return the log event and the runs of words in a line of output that the product does not have."""
-    line = FOREIGN.sub("", line)
+    line = FOREIGN.sub("", line).lower()
     unknown = [
         f"{area}.{event}"
         for area, event in LOG_EVENT.findall(line)[:1]
@@ -72,7 +72,7 @@ def unknown_wording(line: str) -> list[str]:
         if " " in phrase and phrase in line:
             for found in re.finditer(re.escape(phrase), line):
                 rest[found.start() : found.end()] = "|" * len(phrase)
-    return unknown + [words for words in WORDS.findall("".join(rest)) if not is_label_and_value(words)]
+    return unknown + [words for words in WORDS.findall("".join(rest)) if not are_labels_and_values(words)]
 
 
 def output_lines(page: str) -> Iterator[str]:

@@ -14,6 +14,8 @@ from tests.support import eventually
 from tests.support.project_files import ROOT
 from tests.web.conftest import driver as driver
 
+pytestmark = pytest.mark.timeout(900)
+
 PAGES = {
     "concurrency": "jobs/concurrency",
     "retry": "jobs/retries",
@@ -45,22 +47,63 @@ PAGES = {
     "rollout": "guide",
     "upgrade": "guide",
 }
-FIRST_RESULT = "return document.querySelector('ul.search li a')?.href"
+IN_TROUBLE = {
+    **dict.fromkeys(
+        (
+            "troubleshooting", "two leaders", "split brain", "ran twice", "job stuck", "no leader", "lease lost",
+            "no quorum", "disk full", "rotate secret", "leader keeps changing", "schedule missed", "node down",
+            "power outage", "pod not ready", "connection refused", "certificate expired", "database restored",
+            "out of memory", "duplicate emails", "job not running", "CrashLoopBackOff",
+        ),
+        "runbook",
+    ),
+    "high availability": "setups",
+    "graceful shutdown": "leader",
+    "function hangs": "unhealthy-replicas",
+    "roll back": "guide",
+    "systemd": "guide",
+    "daemon": "daemon",
+}  # fmt: skip
+SIDEBAR_LINKS_MAX = 25
+RESULTS = "return [...document.querySelectorAll('ul.search li > a')].map(link => link.href)"
+IS_FINISHED = "return /finished|did not match/.test(document.querySelector('.search-summary')?.textContent)"
+VISIBLE_LINKS = "return [...document.querySelectorAll('.sidebar-tree a')].filter(link => link.offsetParent).length"
 MENU = "return [...document.querySelectorAll('.sidebar-tree a')].map(link => link.getAttribute('href'))"
 
 
-def first_result(driver: Any, site: Path, term: str) -> str:
+def results(driver: Any, site: Path, term: str) -> list[str]:
+    """Return the pages of the first three results."""
     driver.get(f"{(site / 'search.html').as_uri()}?q={quote(term)}")
-    eventually(lambda: driver.execute_script(FIRST_RESULT), 30.0, f"the search for {term!r} has a result")
-    return str(driver.execute_script(FIRST_RESULT)).removeprefix(f"{site.as_uri()}/docs/").partition(".html")[0]
+    eventually(
+        lambda: len(driver.execute_script(RESULTS)) >= 3 or driver.execute_script(IS_FINISHED),
+        30.0,
+        f"the search for {term!r} has ended",
+    )
+    links = driver.execute_script(RESULTS)[:3]
+    return [link.removeprefix(f"{site.as_uri()}/docs/").partition(".html")[0] for link in links]
 
 
-@pytest.mark.timeout(900)
-def test_search_finds_the_right_page_first(driver: Any, tmp_path: Path) -> None:
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
     pytest.importorskip("sphinx")
-    command = [sys.executable, "-m", "sphinx", "--quiet", "--fail-on-warning", "--conf-dir", "docs", ".", str(tmp_path)]
+    path = tmp_path_factory.mktemp("site")
+    command = [sys.executable, "-m", "sphinx", "--quiet", "--fail-on-warning", "--conf-dir", "docs", ".", str(path)]
     subprocess.run(command, cwd=ROOT, check=True)
-    assert "Leader election" in (tmp_path / "index.html").read_text()
-    driver.get((tmp_path / "index.html").as_uri())
+    return path
+
+
+def test_menu_has_every_page_but_shows_few_at_first(driver: Any, site: Path) -> None:
+    assert "Leader election" in (site / "index.html").read_text()
+    driver.get((site / "index.html").as_uri())
     assert {f"docs/{page}.html" for page in PAGES.values()} <= set(driver.execute_script(MENU))
-    assert {term: first_result(driver, tmp_path, term) for term in PAGES} == PAGES
+    assert 0 < driver.execute_script(VISIBLE_LINKS) <= SIDEBAR_LINKS_MAX
+
+
+def test_search_finds_the_right_page_first(driver: Any, site: Path) -> None:
+    found = {term: results(driver, site, term) for term in PAGES}
+    assert {term: pages for term, pages in found.items() if pages[:1] != [PAGES[term]]} == {}
+
+
+def test_search_in_trouble_finds_the_right_page_among_the_first_three(driver: Any, site: Path) -> None:
+    found = {term: results(driver, site, term) for term in IN_TROUBLE}
+    assert {term: pages for term, pages in found.items() if IN_TROUBLE[term] not in pages} == {}
