@@ -27,8 +27,8 @@ INTERNALS = ("docs/architecture.md", "docs/protocol.md", "docs/raft.md", "docs/s
 PHRASE_END = re.compile(r"%[\d.,-]*[a-z]|\{[^{}]*\}|[.,:;?!](?: |$)|\n|  +")
 WORDS = re.compile(r"(?<![\w=/.'-])[a-z]+(?: [a-z]+)+(?![\w=/-])")
 LOG_EVENT = re.compile(r"(?:^| )([a-z_]+)\.([a-z_]+) (?=[a-z_]+=)")
-# The application's own exception, or another program's output that a message quotes.
-FOREIGN = re.compile(r"\b\w*(?:Error|Exception|Timeout)\b: .*|\[Errno \d+\].*")
+# The application's own exception, an error of the system, or the output of ``date``.
+FOREIGN = re.compile(r"\b\w*(?:Error|Exception|Timeout)\b: .*|\[Errno \d+\].*|^\w{3} \w{3} +\d+ [\d:]+ .*")
 
 
 def strings_of(source: str) -> Iterator[str]:
