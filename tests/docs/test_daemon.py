@@ -90,6 +90,7 @@ def test_three_terminals_elect_one_and_hand_over(tmp_path: Path) -> None:
         assert leader.process.wait(60) == 0
 
 
+@pytest.mark.campaign
 def test_program_returns_to_the_preferred_replica(tmp_path: Path) -> None:
     line = "exec " + typed("docs/daemon.md", "--rank 1").replace("after 30", "after 0.2")
     with Reader(tmp_path, TENURE_CONNECT="sqlite:///tenure.db") as reader:
@@ -100,7 +101,7 @@ def test_program_returns_to_the_preferred_replica(tmp_path: Path) -> None:
 
 
 @pytest.mark.shows("P15", "Q6")
-@pytest.mark.parametrize("status", [3, 0])
+@pytest.mark.parametrize("status", [3, pytest.param(0, marks=pytest.mark.campaign)])
 def test_health_reports_a_command_that_keeps_exiting(tmp_path: Path, status: int) -> None:
     with Reader(tmp_path, TENURE_CONNECT="sqlite:///tenure.db") as reader:
         reader.save("consume", f"#!/bin/sh\nexit {status}\n")
@@ -113,6 +114,7 @@ def test_health_reports_a_command_that_keeps_exiting(tmp_path: Path, status: int
         assert replica.process.poll() is None
 
 
+@pytest.mark.campaign
 def test_printed_check_replaces_a_program_that_hangs(tmp_path: Path) -> None:
     needs("curl")
     script = typed("docs/daemon.md", "curl").replace("8080/health", "7101/")

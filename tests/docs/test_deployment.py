@@ -97,10 +97,10 @@ def test_containerfile_copies_existing_files() -> None:
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="there is no systemd")
-@pytest.mark.parametrize("name", UNITS)
+@pytest.mark.parametrize("name", files("deploy", suffixes=(".service",)))
 def test_systemd_accepts_the_unit(name: str, tmp_path: Path) -> None:
     unit = tmp_path / Path(name).name
-    unit.write_text(read(name).replace(PROGRAM, "/bin/true"))
+    unit.write_text(re.sub(r"(?m)^ExecStart=\S+", "ExecStart=/bin/true", read(name)))
     result = subprocess.run(
         ["systemd-analyze", "verify", unit], capture_output=True, text=True, timeout=60, check=False
     )

@@ -8,9 +8,10 @@ from __future__ import annotations
 import os
 import re
 import runpy
-import subprocess
 import sys
 from pathlib import Path
+
+import pytest
 
 from tests.cluster.support_metrics import probe
 from tests.docs.markdown import blocks, typed
@@ -74,16 +75,7 @@ def test_unit_leaves_time_for_the_handover() -> None:
     assert option(UNIT, "KillMode") == ["mixed"]
 
 
-def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
-    needs("systemd-analyze")
-    unit = tmp_path / "shop.service"
-    unit.write_text(UNIT.replace(option(UNIT, "ExecStart")[0], "/bin/true"))
-    result = subprocess.run(
-        ["systemd-analyze", "verify", unit], capture_output=True, text=True, timeout=60, check=False
-    )
-    assert (result.returncode, result.stderr) == (0, "")
-
-
+@pytest.mark.campaign
 def test_machines_form_a_group_that_a_restarted_one_rejoins(tmp_path: Path) -> None:
     needs("openssl", "curl")
     with Reader(tmp_path, free_ports(6), SHOP_PAUSE="0.2", TENURE_TIMEOUT="30", no_proxy="*") as reader:

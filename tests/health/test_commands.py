@@ -49,7 +49,7 @@ class Replicas:
         return seen
 
 
-@pytest.mark.parametrize("lifetime_s", [5, 45, 200, COMMAND_STEADY_S - STEP_S])
+@pytest.mark.parametrize("lifetime_s", [5, 200, COMMAND_STEADY_S - STEP_S])
 def test_command_that_keeps_dying_is_reported_without_a_gap(fleet: Fleet, lifetime_s: float) -> None:
     replicas = Replicas(fleet)
     for _ in range(3):

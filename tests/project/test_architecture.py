@@ -165,6 +165,14 @@ def test_product_imports_no_module_that_unpickles() -> None:
     assert not [name for name in files(*PRODUCT) if pattern.search(read(name))]
 
 
+def test_product_hashes_only_with_sha256() -> None:
+    """Python refuses most other hashes in FIPS mode, and releases must agree, so a hash cannot be replaced later."""
+    pattern = re.compile(r"\b(blake2[bs]|md5|sha1|uuid[35])\(")
+    # FIPS mode allows SHA-1 here, where it protects nothing: in the UUIDs of idempotency keys, and in a script's name.
+    allowed = ["src/tenure/jobs/attempt/steps.py", "src/tenure/stores/providers/_redis_script.py"]
+    assert sorted(name for name in files(*PRODUCT) if pattern.search(read(name))) == allowed
+
+
 def test_macs_are_computed_in_one_module_and_compared_in_constant_time() -> None:
     handshake = "cluster/net/handshake.py"
     compares_passwords = "src/tenure/web/application.py"

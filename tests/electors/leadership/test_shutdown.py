@@ -37,7 +37,9 @@ tenure.serve(coordinator, job)
 
 
 @pytest.mark.shows("R7")
-@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize(
+    "form", [each if each == "repeated" else pytest.param(each, marks=pytest.mark.campaign) for each in FORMS]
+)
 def test_process_exits_at_sigterm(tmp_path: Path, form: str) -> None:
     with Reader(tmp_path, TENURE_CONNECT="sqlite:///tenure.db") as reader:
         reader.save("program.py", PROGRAM.format(FORMS[form]))
