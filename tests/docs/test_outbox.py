@@ -9,6 +9,7 @@ import pytest
 
 from tests.docs.markdown import examples, typed
 from tests.docs.support_terminals import Reader, the_one_of
+from tests.stores.support_servers import PgBouncer, Postgres
 from tests.support import eventually
 
 EXAMPLES = examples("docs/outbox.md")
@@ -61,3 +62,24 @@ def test_each_row_is_published_once_across_a_handover(postgres: str, tmp_path: P
         the_one_of([each for each in copies if each is not leader], "published hello")
         if listens:
             await_rows(BACKLOG + 2)
+
+
+@pytest.mark.shows("R12")
+def test_drain_publishes_each_row_once_behind_pgbouncer(tmp_path: Path) -> None:
+    create, _ = typed("docs/outbox.md", "CREATE TABLE").splitlines()
+    drain = EXAMPLES["drain"].replace("pause=5", "pause=0.1") + SERVE.replace("relay", "drain")
+    with (
+        Postgres().running() as server,
+        PgBouncer(server).running() as pooler,
+        Reader(tmp_path, DATABASE_URL=pooler.url, TENURE_CONNECT=f"{pooler.url}?grace=0") as reader,
+    ):
+        server.execute(create)
+        reader.save("shop.py", SHOP)
+        reader.save("relay.py", EXAMPLES["relay"].replace(SERVE, drain))
+        relay = reader.start("exec python relay.py")
+        # Each call is a new client of PgBouncer, and meets the statements that earlier calls have prepared.
+        for _ in range(3):
+            server.execute("INSERT INTO outbox (payload) SELECT 'new' FROM generate_series(1, 20)")
+            eventually(lambda: not server.execute("SELECT 1 FROM outbox"), 60.0, "the outbox is empty")
+        assert (tmp_path / "published").read_text().split() == [str(id) for id in range(1, 61)]
+        assert "Traceback" not in relay.printed()

@@ -255,3 +255,12 @@ class MailServer(ExitStack):
         if self._fault_of.get(server) == "late_close":
             server.transport.abort()
         return "250 OK"
+
+
+class RefusingServer(MailServer):
+    """An SMTP server that answers every recipient with ``reply``."""
+
+    reply = "550 5.1.1 User unknown"
+
+    async def handle_RCPT(self, server: object, session: object, envelope: Any, address: str, options: object) -> str:
+        return self.reply

@@ -6,6 +6,7 @@ import asyncio
 import builtins
 import contextlib
 import functools
+import itertools
 import re
 import smtplib
 from collections import Counter
@@ -20,7 +21,6 @@ from tests.docs.markdown import examples, mail_helper
 from tests.simulation.billing.threads import block_on
 
 PAGE = "docs/jobs/every-customer.md"
-LATENCY_S = 0.1
 SOCKET_TIMEOUT_S = 30.0
 
 Condition = Literal["works", "refuses connections", "is busy", "hangs"]
@@ -32,6 +32,7 @@ class Program(NamedTuple):
     Attributes:
         may_repeat: the page accepts a duplicate after a call with an unknown outcome.
         has_daily_ids: an extra run leaves out the customers who already have a run for the day.
+        may_drop: the page gives up on a recipient who does not exist, without an alarm.
     """
 
     source: str
@@ -39,13 +40,14 @@ class Program(NamedTuple):
     child: str
     may_repeat: bool = False
     has_daily_ids: bool = False
+    may_drop: bool = True
 
 
 REPORTS = examples(PAGE)["reports"]
 PROGRAMS = {
     "reports": Program(REPORTS, "reports", "report", may_repeat=True),
     "letters": Program(REPORTS + examples(PAGE)["once"] + "report = letter", "reports", "letter"),
-    "django": Program(examples("docs/integrations/django.md")["jobs"], "reorder", "order-stock"),
+    "django": Program(examples("docs/integrations/django.md")["jobs"], "reorder", "order-stock", may_drop=False),
     "fastapi": Program(
         examples("docs/integrations/fastapi.md")["shop"].replace("(1, 2, 3)", "customer_ids()"),
         "statements",
@@ -59,12 +61,21 @@ class HttpError(Exception):
     pass
 
 
+class Response(NamedTuple):
+    status_code: int
+
+    def raise_for_status(self) -> None:
+        if self.status_code != 200:
+            raise HttpError(self.status_code)
+
+
 class Service:
     """A mail server and an HTTP service in one.
 
     Attributes:
         dead: the customers whose addresses do not exist.
         broken: the customers for whom the HTTP service always answers 500.
+        statuses: what the HTTP service answers to successive calls, as long as it works.
         served: the service's own record of how often it has acted for each customer.
         calls: how often it was asked to.
     """
@@ -72,8 +83,10 @@ class Service:
     def __init__(self, customers: int) -> None:
         self.customers = range(customers)
         self.condition: Condition = "works"
+        self.latency_s = 0.1
         self.dead: set[int] = set()
         self.broken: set[int] = set()
+        self.statuses: Iterator[int] = itertools.repeat(200)
         self.served = Counter[int]()
         self.calls = Counter[int]()
 
@@ -83,7 +96,7 @@ class Service:
 
     def _call(self, customer: int, busy: Exception, dead: Exception) -> None:
         self.calls[customer] += 1
-        block_on(asyncio.sleep(LATENCY_S))
+        block_on(asyncio.sleep(self.latency_s))
         if self.condition == "hangs":
             block_on(asyncio.sleep(SOCKET_TIMEOUT_S))
             raise TimeoutError("timed out")
@@ -92,13 +105,14 @@ class Service:
         if customer in self.dead:
             raise dead
         self.served[customer] += 1
-        block_on(asyncio.sleep(LATENCY_S))
+        block_on(asyncio.sleep(self.latency_s))
 
-    def post(self, customer: int) -> None:
+    def post(self, customer: int) -> Response:
         self.connect()
-        if customer in self.broken:
-            raise HttpError(500)
-        self._call(customer, HttpError(429 if customer % 2 else 503), tenure.Cancel("no such address"))
+        status = 500 if customer in self.broken else next(self.statuses)
+        if status == 200:
+            self._call(customer, HttpError(503), tenure.Cancel("no such address"))
+        return Response(status)
 
     def mail(self, *parts: object, **options: object) -> None:
         customer = int(re.findall(r"\d+", str(parts))[0])
@@ -117,10 +131,11 @@ def load(program: Program, service: Service, coordinator: tenure.Coordinator) ->
     framework = mock.Mock(job=functools.partial(tenure.job, coordinator))
     stocks = Module(values_list=lambda *args, **options: service.customers)
     modules = {
-        "tenure": Module(job=tenure.job, Limit=tenure.Limit, connect=lambda: coordinator),
+        "tenure": Module(job=tenure.job, Limit=tenure.Limit, NotDone=tenure.NotDone, connect=lambda: coordinator),
         "tenure.integrations.django": framework,
         "tenure.integrations.starlette": Module(Tenure=lambda: framework),
         "fastapi": framework,
+        "httpx": Module(post=lambda url, json, timeout: service.post(**json), ConnectError=ConnectionRefusedError),
         "smtplib": Module(**{**vars(smtplib), "SMTP": service.smtp}),
         "django.core.mail": Module(get_connection=service.smtp, send_mail=service.mail),
         "mailer": _mailer(),
@@ -128,6 +143,7 @@ def load(program: Program, service: Service, coordinator: tenure.Coordinator) ->
         "shop": Module(
             coordinator=coordinator,
             MAIL_SERVER="mail",
+            LETTERS_URL="letters",
             customer_ids=lambda: service.customers,
             report_for=str,
             print_and_post=service.post,

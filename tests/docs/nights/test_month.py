@@ -23,7 +23,7 @@ class Month:
     def __init__(self, world: World) -> None:
         self.world = world
         self.service = world.service
-        self.service.dead = {world.random.randrange(CUSTOMERS)}
+        self.service.dead = {world.random.randrange(CUSTOMERS)} if world.program.may_drop else set()
         self.alive = set(self.service.customers) - self.service.dead
         self.persons = Counter[str]()
 
@@ -70,8 +70,9 @@ class Month:
             await self._finish("calm")
             shown = await self.world.type_printed("show")
         assert self.world.problems == []
-        assert [self.service.calls[customer] for customer in self.service.dead] == [1]
-        assert re.findall(r"(\w+) +(\d+) +'tenure jobs list", shown) == [("cancelled", "1"), ("done", "99")]
+        assert all(self.service.calls[customer] == 1 for customer in self.service.dead)
+        counts = [("cancelled", "1"), ("done", "99")] if self.service.dead else [("done", "100")]
+        assert re.findall(r"(\w+) +(\d+) +'tenure jobs list", shown) == counts
 
     async def outage(self, condition: Condition, seconds: float) -> None:
         async with self.world.night(workers=1):

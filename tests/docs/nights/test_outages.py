@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import re
 
 import pytest
 
-from tests.docs.nights.programs import PROGRAMS, REPORTS
+from tests.docs.nights.programs import PAGE, PROGRAMS, REPORTS
 from tests.docs.nights.world import World
 from tests.support.project_files import read
 
@@ -98,6 +99,55 @@ def test_good_customers_do_not_wait_long_behind_bad_ones(bad: int) -> None:
 
     world.run(story())
     assert set(world.service.served) == set(range(80)) - world.service.broken
+
+
+@pytest.mark.shows("R15")
+@pytest.mark.parametrize(("status", "doubts"), [(503, 30), (429, 0), (403, 0)])
+def test_partial_outage_leaves_each_failed_call_in_doubt_unless_it_was_refused(status: int, doubts: int) -> None:
+    world = World(LETTERS, 60)
+    world.service.statuses = itertools.cycle([200, status])
+
+    async def story() -> None:
+        async with world.night(workers=1):
+            await world.until_idle()
+            assert len(await world.runs("in_doubt")) == doubts
+
+    world.run(story())
+    assert list(world.service.served.values()) == [1] * (60 - doubts)
+
+
+@pytest.mark.campaign
+@pytest.mark.shows("R15")
+def test_150_failing_customers_in_a_row_delay_the_others_by_about_an_hour() -> None:
+    world = World(LETTERS, 200)
+    world.service.broken = set(range(20, 170))
+
+    async def story() -> None:
+        async with world.night(workers=1):
+            await asyncio.sleep(50 * 60)
+            assert len(world.service.served) < 50
+            await asyncio.sleep(25 * 60)
+            assert len(world.service.served) == 50
+
+    world.run(story())
+
+
+@pytest.mark.shows("R16")
+@pytest.mark.campaign
+@pytest.mark.parametrize(("option", "pages"), [("", {"report:overdue": 1}), (", late_after=4 * 3600", {})])
+def test_long_list_without_a_schedule_pages_unless_late_after_covers_it(option: str, pages: dict[str, int]) -> None:
+    assert option.strip(", ") in read(PAGE)
+    source = REPORTS.replace(', cron="0 2 * * *"', "").replace("concurrency=16", f"concurrency=1{option}")
+    world = World(PROGRAMS["reports"]._replace(source=source), 60)
+    world.service.latency_s = 10.0
+
+    async def story() -> None:
+        async with world.night(workers=1):
+            await world.type("jobs submit reports newsletter")
+            await world.until_idle()
+
+    world.run(story())
+    assert (world.service.served, world.pages) == (dict.fromkeys(range(60), 1), pages)
 
 
 @pytest.mark.shows("Q23")

@@ -39,7 +39,7 @@ def report_for(customer):
 def test_no_child_starts_once_the_night_is_stopped(
     tmp_path: Path, customers: int, record_property: Callable[[str, object], None]
 ) -> None:
-    pause, cancel, resume = re.findall(r"^\$ (tenure jobs .*)", read(PAGE), re.MULTILINE)
+    pause, cancel, resume = re.findall(r"^\$ (tenure jobs (?:pause|cancel|resume) .*)", read(PAGE), re.MULTILINE)
     with (
         DurablePostgres().running() as server,
         tenure.connect(server.url) as coordinator,
