@@ -6,12 +6,14 @@ import os
 import re
 import signal
 from collections.abc import Sequence
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
 from tests.docs.markdown import examples, mail_helper, typed
 from tests.integrations.support import Servers, with_pid_output
+from tests.stores.support_postgresql import DurablePostgres
 from tests.support import eventually
 from tests.support.nodes import NodeGroup, free_ports
 from tests.support.services import CONFIGURE_STRIPE, MailServer, running_stripe, stripe_variables
@@ -168,6 +170,7 @@ def test_application_serves_without_backend_and_starts_work_when_it_appears(tmp_
 
 
 DATABASE = """
+import os
 from shop import jobs
 from sqlalchemy import Column, Integer, create_engine, event, orm
 
@@ -176,7 +179,7 @@ class Stock(orm.declarative_base()):
     id = Column(Integer, primary_key=True)
     amount = Column(Integer)
 
-engine = create_engine("sqlite:///shop.db")
+engine = create_engine(os.environ["DATABASE_URL"])
 Stock.metadata.create_all(engine)
 Session = orm.sessionmaker(engine)
 with Session.begin() as session:
@@ -207,10 +210,17 @@ asyncio.run(main())
 
 @pytest.mark.shows("O22", "P9")
 @pytest.mark.parametrize("order", [r"\1, \2", r"\2, \1"], ids=["lock-first", "session-first"])
-def test_locked_route_loses_no_update_with_more_requests_than_threads(tmp_path: Path, order: str) -> None:
+@pytest.mark.parametrize("database", ["sqlite", pytest.param("postgresql", marks=pytest.mark.campaign)])
+def test_locked_route_loses_no_update_with_more_requests_than_threads(
+    tmp_path: Path, order: str, database: str
+) -> None:
     pytest.importorskip("sqlalchemy")
     route, count = re.subn(r"(lease=Depends\(\w+\)), (session=Depends\(\w+\))", order, FILES["lock.py"])
     assert count == 1
     files = {**FILES, "lock.py": route, "services.py": DATABASE, "check.py": MORE_REQUESTS_THAN_THREADS}
-    with Servers(tmp_path, files, TENURE_CONNECT="local") as servers:
-        servers.run("python check.py")
+    with ExitStack() as stack:
+        store, url = "local", "sqlite:///shop.db"
+        if database == "postgresql":
+            store = stack.enter_context(DurablePostgres().running()).url
+            url = store.replace("postgresql:", "postgresql+psycopg:")
+        stack.enter_context(Servers(tmp_path, files, TENURE_CONNECT=store, DATABASE_URL=url)).run("python check.py")

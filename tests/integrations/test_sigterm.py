@@ -109,6 +109,7 @@ app = background.with_jobs(asgi.get_asgi_application())
 }
 GUNICORN = "gunicorn -b 127.0.0.1:{port} --timeout 600 --graceful-timeout 600"
 UVICORN = "uvicorn --port {port}"
+GRANIAN = "python -m granian --port {port} --interface"
 UVICORN_WORKERS = f"{GUNICORN} fastapi_site:app --workers 2 --preload -k uvicorn_worker.UvicornWorker"
 
 
@@ -136,12 +137,15 @@ def stack() -> Iterator[ExitStack]:
         pytest.param(f"{GUNICORN} django_wsgi:app --threads 2 --preload", id="django-gunicorn"),
         pytest.param(f"{GUNICORN} flask_site:app", id="flask-gunicorn"),
         pytest.param("python -m daphne -p {port} django_asgi:app", id="django-daphne"),
+        pytest.param(f"{GRANIAN} asgi fastapi_site:app", id="fastapi-granian", marks=pytest.mark.campaign),
     ],
 )
 def test_work_moves_while_a_stream_is_open(tmp_path: Path, stack: ExitStack, line: str) -> None:
     closes_streams = "daphne" in line
     if closes_streams:
         pytest.importorskip("daphne")
+    if "granian" in line:
+        pytest.importorskip("granian")
     (port,) = free_ports(1)
     url = f"sqlite:///{tmp_path}/tenure.db"
     with tenure.connect(url) as other, Servers(tmp_path, FILES, TENURE_CONNECT=url) as servers:
@@ -155,6 +159,24 @@ def test_work_moves_while_a_stream_is_open(tmp_path: Path, stack: ExitStack, lin
                 assert stream.read() == b"done", "the request can still use a lock and run a job"
                 assert "WARNING tenure" not in servers.log()
             server.wait(WITHIN_S)
+
+
+@pytest.mark.campaign
+def test_granian_with_wsgi_stops_the_work_after_its_streams(tmp_path: Path, stack: ExitStack) -> None:
+    pytest.importorskip("granian")
+    (port,) = free_ports(1)
+    url = f"sqlite:///{tmp_path}/tenure.db"
+    with tenure.connect(url) as other, Servers(tmp_path, FILES, TENURE_CONNECT=url) as servers:
+        server = servers.start(f"{GRANIAN.format(port=port)} wsgi flask_site:app")
+        stream = open_stream(stack, port)
+        servers.wait_for("work began")
+        server.terminate()
+        servers.wait_for("Shutting down granian")
+        assert other.acquire("consumer", wait_time=3) is None
+        (tmp_path / "may-end").touch()
+        assert stream.read() == b"done"
+        assert server.wait(WITHIN_S) == 0
+        assert other.state("consumer").leader is None, "the lease is released, and not left to expire"
 
 
 @pytest.mark.shows("N20")
