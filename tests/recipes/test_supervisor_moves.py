@@ -613,6 +613,27 @@ def test_kills_and_a_rollout_during_long_calls_are_no_problem_and_leave_no_recor
     assert not unfinished_keys(fleet)
 
 
+@pytest.mark.shows("R5")
+@pytest.mark.parametrize(("quiet_key", "worker_life_s"), [("quiet", 60), (None, 20)])
+def test_orderly_handovers_of_a_working_loop_are_no_interruptions(
+    fleet: Service, quiet_key: str | None, worker_life_s: int
+) -> None:
+    """A tenant may have no messages, and so no heartbeats. Or its workers may never last long enough for a success."""
+
+    async def consume(key: str) -> None:
+        while True:
+            await asyncio.sleep(3600 if key == quiet_key else 3)
+            tenure.heartbeat()
+
+    for number in range(300 // worker_life_s):
+        process, coordinator = fleet.connect(f"web:{number}")
+        supervisor = tenure.aio.Supervisor(coordinator, lambda: ["busy", "quiet"], consume, pause=None, late_after=120)
+        process.spawn(supervisor.run())
+        fleet.wait(worker_life_s)
+        assert not fleet.problems()
+        fleet.complete(process.spawn(supervisor.close()))
+
+
 @pytest.mark.parametrize(
     ("call_s", "recorded"), [(first_calls.SLOW_S - 1, 0), (first_calls.SLOW_S + 10, first_calls.SLOW_CALLS_MAX)]
 )
