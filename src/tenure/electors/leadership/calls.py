@@ -508,7 +508,7 @@ def heartbeat() -> None:
         NotLeaderError: the lease has been lost. Also if the work is being handed over and the call has had its time,
             unless the function has a ``stop``, and in a task or thread that an earlier call has left behind.
         asyncio.CancelledError: takes its place when a coroutine is handed over, so that ``except Exception`` does not
-            begin another step. Clean up in ``finally``, which works for both.
+            begin another step. Clean up in a ``finally`` of the function itself, which works for both.
     """
     call = current_call.get()
     if call is not None:
