@@ -266,3 +266,27 @@ def test_wrong_secret_ends_a_client_but_not_a_replica(tmp_path: Path) -> None:
         printed = reader.run("tenure run consumer --connect 127.0.0.1:7101 --secret-file wrong -- true", 1)
         assert (is_one_line(printed), "have different secrets" in printed) == (True, True), printed
         assert [each.process.poll() for each in replicas] == [None, None]
+
+
+RELOADS_AT_THE_EDGES = """
+import atexit, os, signal, sys
+from tenure.cli.entry import main
+
+def reload():
+    for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
+        os.kill(os.getpid(), number)
+
+sys.addaudithook(lambda event, details: event == "import" and details[0] == "tenure.cli.main" and reload())
+atexit.register(reload)
+sys.exit(main())
+"""
+
+
+@pytest.mark.shows("R11")
+def test_reload_ends_neither_the_start_nor_the_exit(tmp_path: Path) -> None:
+    with Reader(tmp_path, TENURE_CONNECT="sqlite:///tenure.db") as reader:
+        reader.save("main.py", RELOADS_AT_THE_EDGES)
+        replica = reader.start("exec python main.py run consumer -- sh -c 'echo started; exec sleep 600'")
+        eventually(lambda: "started" in replica.printed() or replica.process.poll(), WITHIN_S)
+        replica.process.send_signal(signal.SIGTERM)
+        assert replica.process.wait(WITHIN_S) == 0

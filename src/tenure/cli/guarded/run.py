@@ -32,6 +32,7 @@ from tenure._settings import (
     TLS,
     log_level,
 )
+from tenure.cli.entry import RELOAD_SIGNALS
 from tenure.cli.guarded.bid import Bid
 from tenure.cli.guarded.guarded_command import CommandOptions, GuardedCommand
 from tenure.cli.guarded.options import ELECTION, GRACE, LEASE_TIME, check_executable, read_election
@@ -101,7 +102,7 @@ OPTIONS = (
 
 DAEMON_SIGNALS: Final = (
     *(Relay(number, signal.SIGTERM, Effect.STOP) for number in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT)),
-    *unchanged(Effect.NONE, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH),
+    *unchanged(Effect.NONE, *RELOAD_SIGNALS, signal.SIGWINCH),
 )
 # The pause after a failure doubles from the first to the longest, for as long as the command does not outlast that.
 FIRST_PAUSE_S: Final = 1.0
