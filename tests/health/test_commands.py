@@ -87,9 +87,10 @@ def test_rolling_restart_is_no_sign_of_health(fleet: Fleet) -> None:
     assert replicas.run(STEP_S) == [FAILING]
 
 
-def test_handover_after_a_recovery_does_not_bring_the_problem_back(fleet: Fleet) -> None:
+@pytest.mark.parametrize("outcome", [Outcome.CANCELLED, Outcome.LOST])
+def test_takeover_after_a_recovery_does_not_bring_the_problem_back(fleet: Fleet, outcome: Outcome) -> None:
     replicas = Replicas(fleet)
     for _ in range(3):
         replicas.run(45)
-    assert replicas.run(120, Outcome.CANCELLED)[-1] == []
+    assert replicas.run(120, outcome)[-1] == []
     assert replicas.run(STEP_S) == [[]]

@@ -145,10 +145,10 @@ def test_long_ids_are_matched_exactly_or_reported_as_uncertain(
         job.run(start + "d" * 200, 0)
         job.run(start + "f" * 200, 13)
         job.submit(start + "r", 0)
-    assert survey(tenure_fake, prefix)[1:] == ({"done": 1, "failed": 1, "ready": 1}, 0)
+    assert survey(tenure_fake, prefix)[1:3] == ({"done": 1, "failed": 1, "ready": 1}, 0)
     monkeypatch.setattr(sweep, "DETAILS_KEPT", 0)
     sweep_now(job)
-    assert survey(tenure_fake, prefix)[1:] == ({"done": uncertain or 1, "failed": 1, "ready": 1}, uncertain)
+    assert survey(tenure_fake, prefix)[1:3] == ({"done": uncertain or 1, "failed": 1, "ready": 1}, uncertain)
     found = without_loop(search.open_with_prefix(JobStorage(tenure_fake), "job", prefix, str))
     assert [run.id for run in found] == [prefix + "f" * 200, prefix + "r"]
 

@@ -18,6 +18,9 @@ from tenure.core.values import Record
 from tenure.electors.reports.progress import EXCUSED_CALLS, Pace, SlotProgress, UnfinishedCall, overdue_at
 from tenure.electors.reports.records import UNFINISHED_KEYS, log_unreadable
 
+# How many further keys a message lists.
+SUSPECTS_NAMED: Final = 4
+
 
 class UnfinishedKey(NamedTuple):
     """A key that has been called ``since`` a time on the backend's clock, without an outcome.
@@ -96,8 +99,12 @@ async def list_unfinished_keys(requests: Requests, prefix: bytes = UNFINISHED_KE
 
 def describe_unfinished(keys: Sequence[UnfinishedKey]) -> str:
     """Name the likely cause, which is the key that was present at the most interruptions."""
-    worst = min(keys, key=lambda each: (-each.interrupted, each.since, each.key))
-    others = f" In all, {len(keys)} keys are affected, and any of them may be the cause." if len(keys) > 1 else ""
+    worst, *rest = sorted(keys, key=lambda each: (-each.interrupted, each.since, each.key))
+    others = ""
+    if rest:
+        named = ", ".join(f"{each.key!r:.60}" for each in rest[:SUSPECTS_NAMED])
+        more = f" and {len(rest) - SUSPECTS_NAMED} more" if len(rest) > SUSPECTS_NAMED else ""
+        others = f" The cause may also be another key that was interrupted: {named}{more}."
     return (
         f"The key {worst.key!r:.60} is not served, because {worst.interrupted} calls in a row were interrupted.{others}"
         " If its processes are killed, check their logs and the memory limit. If the calls hang, set a timeout. If they"
