@@ -168,7 +168,7 @@ def test_static_group_becomes_managed(
 
 
 @pytest.mark.campaign
-@pytest.mark.shows("R9")
+@pytest.mark.shows("S9")
 def test_members_of_a_static_group_are_lost(group: Group, operator: Operator, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tenure.health.backend.MISSING_MARGIN_S", 0.0)
     first, second, third, new, _ = group.addresses

@@ -48,7 +48,7 @@ def test_runs_have_failed(
         assert "second" in operator.follow("job_runs.cancel: jobs list", question, "", 1)
 
 
-@pytest.mark.shows("R9")
+@pytest.mark.shows("S9")
 @pytest.mark.parametrize("id_format", ["{day}:{customer}", "{customer}:{day}"])
 def test_command_for_the_children_of_a_second_attempt_lists_one_night_or_says_that_it_cannot(
     shop: tenure.Coordinator, operator: Operator, id_format: str

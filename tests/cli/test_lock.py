@@ -70,7 +70,7 @@ def test_forever_names_the_command_that_replaces_it(locks: Locks) -> None:
     assert "run NAME -- COMMAND" in refused.stderr
 
 
-@pytest.mark.shows("R11")
+@pytest.mark.shows("S11")
 def test_waiting_lock_survives_a_signal_for_log_rotation(locks: Locks, coordinator: api.Coordinator) -> None:
     with api.Lock(coordinator, "rotated"):
         waiting = locks.start("rotated", "--wait", "120", "--", "sleep", "600")

@@ -173,7 +173,7 @@ def test_stop_sends_sigterm_only_to_the_command_and_releases_the_lease(
     assert coordinator.state(f"warm-{number}").leader is None
 
 
-@pytest.mark.shows("R11")
+@pytest.mark.shows("S11")
 def test_signals_for_reloading_reach_the_command_and_end_nothing(runs: Locks, tmp_path: Path) -> None:
     log = tmp_path / "log"
     names = ["HUP", "USR1", "USR2"]
@@ -282,7 +282,7 @@ sys.exit(main())
 """
 
 
-@pytest.mark.shows("R11")
+@pytest.mark.shows("S11")
 def test_reload_ends_neither_the_start_nor_the_exit(tmp_path: Path) -> None:
     with Reader(tmp_path, TENURE_CONNECT="sqlite:///tenure.db") as reader:
         reader.save("main.py", RELOADS_AT_THE_EDGES)

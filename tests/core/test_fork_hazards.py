@@ -17,7 +17,7 @@ from tests.stores.support_servers import Postgres, Redis, running
 from tests.support.certificates import HOST, Authority
 from tests.support.nodes import free_ports
 
-pytestmark = pytest.mark.shows("R1")
+pytestmark = pytest.mark.shows("S1")
 
 postgresql = running(Postgres)
 redis = running(Redis)

@@ -75,7 +75,7 @@ def test_replicas_become_ready_and_hand_over(reader: Reader, form: str) -> None:
     assert leader.process.wait(60) == 0
 
 
-@pytest.mark.shows("P15", "R10")
+@pytest.mark.shows("P15", "S10")
 def test_three_terminals_elect_one_and_hand_over(tmp_path: Path) -> None:
     with Reader(tmp_path) as reader:
         reader.run(typed("docs/daemon.md", "openssl rand"))

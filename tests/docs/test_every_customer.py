@@ -50,7 +50,7 @@ def test_every_customer_gets_a_report_after_an_outage(monkeypatch: pytest.Monkey
 
 
 @pytest.mark.full
-@pytest.mark.shows("R15")
+@pytest.mark.shows("S15")
 def test_letter_is_only_repeated_if_the_service_has_refused_it(monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("httpx")
     statuses = [429, 403, 200, 503]
@@ -84,7 +84,7 @@ def test_letter_is_only_repeated_if_the_service_has_refused_it(monkeypatch: pyte
 
 
 @pytest.mark.full
-@pytest.mark.shows("R16")
+@pytest.mark.shows("S16")
 @pytest.mark.parametrize("as_printed", [True, False], ids=["printed-retention", "default-retention"])
 def test_monthly_ids_survive_an_early_extra_run_only_with_the_printed_retention(as_printed: bool) -> None:
     id, served, _ = rows("docs/jobs/every-customer.md", "## Choose the ids")[-1]

@@ -64,7 +64,7 @@ def test_each_row_is_published_once_across_a_handover(postgres: str, tmp_path: P
             await_rows(BACKLOG + 2)
 
 
-@pytest.mark.shows("R12")
+@pytest.mark.shows("S12")
 def test_drain_publishes_each_row_once_behind_pgbouncer(tmp_path: Path) -> None:
     create, _ = typed("docs/outbox.md", "CREATE TABLE").splitlines()
     drain = EXAMPLES["drain"].replace("pause=5", "pause=0.1") + SERVE.replace("relay", "drain")

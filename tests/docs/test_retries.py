@@ -62,7 +62,7 @@ def deliver(send: Callable[..., object], *args: object) -> None:
     helper["deliver"](send, *args)
 
 
-@pytest.mark.shows("Q18", "R14")
+@pytest.mark.shows("Q18", "S14")
 @pytest.mark.parametrize("reply", [*NO_SUCH_ADDRESS, *OTHER_REFUSALS])
 def test_only_an_address_that_does_not_exist_ends_the_run(server: RefusingServer, reply: str) -> None:
     server.reply = reply
@@ -71,7 +71,7 @@ def test_only_an_address_that_does_not_exist_ends_the_run(server: RefusingServer
         deliver(smtp.sendmail, "shop@example.com", "ada@example.com", "Hello")
 
 
-@pytest.mark.shows("R13")
+@pytest.mark.shows("S13")
 def test_message_without_a_recipient_is_not_dropped(server: RefusingServer) -> None:
     message = EmailMessage()
     message["From"] = "shop@example.com"

@@ -26,7 +26,7 @@ from tests.cluster.net.support import SECRET, TIMEOUT_S, Node, addresses, client
 from tests.formats.samples import stored
 from tests.support.certificates import HOST, Authority
 
-pytestmark = [pytest.mark.quick, pytest.mark.shows("R8")]
+pytestmark = [pytest.mark.quick, pytest.mark.shows("S8")]
 
 ACCEPTOR: Final = b"tenure handshake 1: acceptor\0"
 DIALER: Final = b"tenure handshake 1: dialer\0"

@@ -37,7 +37,7 @@ from tests.support.nodes import free_ports
 from tests.support.postgres import running_postgres
 from tests.support.required import library
 
-pytestmark = pytest.mark.shows("R8")
+pytestmark = pytest.mark.shows("S8")
 
 DESTRUCTIVE = re.compile(r"\bDROP\b|\b[Dd]elete\b|\b[Rr]emove\b|\bempty\b")
 

@@ -15,7 +15,7 @@ from tests.formats import fields
 from tests.formats.shared_samples import ARGUMENTS, ENTRY, HEADING, STEP_DOWN, samples, stored
 from tests.support.project_files import ROOT
 
-pytestmark = [pytest.mark.quick, pytest.mark.shows("R8")]
+pytestmark = [pytest.mark.quick, pytest.mark.shows("S8")]
 
 
 def test_stored_samples_do_not_change() -> None:

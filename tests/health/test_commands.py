@@ -13,7 +13,7 @@ from tenure.electors.reports.reporter import ElectionReporter
 from tests.electors.support_presence import Fleet, elections
 from tests.electors.support_presence import fleet as fleet
 
-pytestmark = pytest.mark.shows("R11")
+pytestmark = pytest.mark.shows("S11")
 
 FAILING = ["election/consumer:failing"]
 FAILURE = "the command exited with status 3"

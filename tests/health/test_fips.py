@@ -55,7 +55,7 @@ def run(program: str, directory: Path) -> str:
 
 
 @pytest.mark.timeout(120)
-@pytest.mark.shows("R3")
+@pytest.mark.shows("S3")
 def test_health_names_failing_work_and_a_schedule_goes_on(tmp_path: Path) -> None:
     run(FAILING_WORK, tmp_path)
 
@@ -64,6 +64,6 @@ def test_health_names_failing_work_and_a_schedule_goes_on(tmp_path: Path) -> Non
     ("page", "name", "printed"),
     [("docs/supervisor.md", "supervisor", "['acme', 'globex']"), ("docs/monitoring.md", "job-metrics", "mail to ada")],
 )
-@pytest.mark.shows("R3")
+@pytest.mark.shows("S3")
 def test_printed_program_works(tmp_path: Path, page: str, name: str, printed: str) -> None:
     assert printed in run(examples(page)[name], tmp_path)

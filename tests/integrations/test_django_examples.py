@@ -77,7 +77,7 @@ with JobDriver(order_stock, raise_errors=False) as driver:
 """
 
 
-@pytest.mark.shows("R13")
+@pytest.mark.shows("S13")
 def test_order_is_reported_if_the_mailbox_of_the_supplier_is_gone(project: Path) -> None:
     (project / "reorder.py").write_text(REORDER)
     with RefusingServer() as mail, reader(project, smtp_settings(mail)) as servers:

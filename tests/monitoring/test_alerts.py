@@ -219,7 +219,7 @@ def test_problem_alerts_and_panels_work_on_a_store(tmp_path: Path) -> None:
             eventually(lambda: server.alerts() == {("TenureHealthUnknown", "")}, 60.0, "the dashboard is down")
 
 
-@pytest.mark.shows("R4")
+@pytest.mark.shows("S4")
 def test_subject_whose_problems_take_turns_raises_one_alert(tmp_path: Path) -> None:
     needs("prometheus")
     turns = itertools.cycle([("hung", "retrying"), ("failing", "too_long")])

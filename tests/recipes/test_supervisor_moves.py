@@ -579,7 +579,7 @@ def start_restarting(fleet: Service, keys: list[str], crash_s: float, *, keeps_h
     [(0.1, True, 90), (20, True, 180), (140, True, 640), (0.1, False, 270)],
     ids=["at once", "after 20 s", "after minutes", "on a new host each time"],
 )
-@pytest.mark.shows("R5")
+@pytest.mark.shows("S5")
 def test_a_key_that_kills_its_process_is_named_until_it_is_removed(
     fleet: Service, crash_s: float, keeps_host: bool, within_s: int
 ) -> None:
@@ -595,7 +595,7 @@ def test_a_key_that_kills_its_process_is_named_until_it_is_removed(
     assert not unfinished_keys(fleet)
 
 
-@pytest.mark.shows("R5")
+@pytest.mark.shows("S5")
 def test_kills_and_a_rollout_during_long_calls_are_no_problem_and_leave_no_records(fleet: Service) -> None:
     async def work(key: str) -> None:
         await asyncio.sleep(150)
@@ -613,7 +613,7 @@ def test_kills_and_a_rollout_during_long_calls_are_no_problem_and_leave_no_recor
     assert not unfinished_keys(fleet)
 
 
-@pytest.mark.shows("R5")
+@pytest.mark.shows("S5")
 @pytest.mark.parametrize(("quiet_key", "worker_life_s"), [("quiet", 60), (None, 20)])
 def test_orderly_handovers_of_a_working_loop_are_no_interruptions(
     fleet: Service, quiet_key: str | None, worker_life_s: int

@@ -14,7 +14,7 @@ from tenure.runtime import forks
 from tenure.runtime.forks import delaying_forks
 from tests.support import eventually
 
-pytestmark = [pytest.mark.shows("R1"), pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")]
+pytestmark = [pytest.mark.shows("S1"), pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")]
 
 FOREVER_S = 3600.0
 WITHIN_S = 30.0

@@ -19,7 +19,7 @@ def test_work_is_late_only_after_a_successor_has_worked() -> None:
 
 
 @pytest.mark.campaign
-@pytest.mark.shows("R10")
+@pytest.mark.shows("S10")
 @pytest.mark.no_stalls("the judge limits the time of a takeover")
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("daemon", DAEMONS)
@@ -30,7 +30,7 @@ def test_unchanged_daemon_never_works_on_two_replicas(daemon: str, tmp_path: Pat
 
 
 @pytest.mark.campaign
-@pytest.mark.shows("R11")
+@pytest.mark.shows("S11")
 @pytest.mark.no_stalls("a lost lease would interrupt the series of failures")
 @pytest.mark.timeout(1800)
 def test_release_whose_command_keeps_dying_pages_and_keeps_the_group(tmp_path: Path) -> None:

@@ -19,7 +19,7 @@ from tests.support import eventually
 from tests.support.certificates import HOST, Authority, options
 from tests.support.nodes import ROOT, NodeGroup, free_ports
 
-pytestmark = [pytest.mark.campaign, pytest.mark.shows("R1"), pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.campaign, pytest.mark.shows("S1"), pytest.mark.timeout(1800)]
 
 SECRET = "s" * 32
 STARTS = 25

@@ -17,7 +17,7 @@ from bench.report import ROOT
 from tests.support.postgres import find_programs
 from tests.support.required import library
 
-pytestmark = [pytest.mark.campaign, pytest.mark.timeout(1200), pytest.mark.shows("R8")]
+pytestmark = [pytest.mark.campaign, pytest.mark.timeout(1200), pytest.mark.shows("S8")]
 
 
 @pytest.fixture(autouse=True)

@@ -12,7 +12,7 @@ import tenure
 from tests.cli.support_cli import environ
 from tests.cluster.net.support import addresses
 
-pytestmark = pytest.mark.shows("R9")
+pytestmark = pytest.mark.shows("S9")
 
 SECRET = "s" * 32
 FOR_TLS = "openssl_conf = a\n[a]\nssl_conf = b\n[b]\nsystem_default = c\n[c]\n"

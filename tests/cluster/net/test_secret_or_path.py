@@ -16,7 +16,7 @@ from tenure.runtime.errors import UsageError
 from tenure.web.application import checked_password
 from tests.support.certificates import HOST, Authority
 
-pytestmark = pytest.mark.shows("R9")
+pytestmark = pytest.mark.shows("S9")
 
 PATHS = ["/run/secrets/shop.secret", "/run/secrets/tenure", "/run/x", "~/Secrets/Shop", "the-new-shop.secrets"]
 

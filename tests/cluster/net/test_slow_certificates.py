@@ -26,7 +26,7 @@ from tests.cluster.net import crafted
 from tests.cluster.net.support import SECRET, TIMEOUT_S, Node, Raw, client, mesh, run, until
 from tests.support.certificates import HOST, Authority
 
-pytestmark = pytest.mark.shows("R2")
+pytestmark = pytest.mark.shows("S2")
 
 OTHER_HOST = "127.0.0.2"
 CHAIN = [b"the certificate of a stranger"]

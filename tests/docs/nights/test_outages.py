@@ -101,7 +101,7 @@ def test_good_customers_do_not_wait_long_behind_bad_ones(bad: int) -> None:
     assert set(world.service.served) == set(range(80)) - world.service.broken
 
 
-@pytest.mark.shows("R15")
+@pytest.mark.shows("S15")
 @pytest.mark.parametrize(("status", "doubts"), [(503, 30), (429, 0), (403, 0)])
 def test_partial_outage_leaves_each_failed_call_in_doubt_unless_it_was_refused(status: int, doubts: int) -> None:
     world = World(LETTERS, 60)
@@ -117,7 +117,7 @@ def test_partial_outage_leaves_each_failed_call_in_doubt_unless_it_was_refused(s
 
 
 @pytest.mark.campaign
-@pytest.mark.shows("R15")
+@pytest.mark.shows("S15")
 def test_150_failing_customers_in_a_row_delay_the_others_by_about_an_hour() -> None:
     world = World(LETTERS, 200)
     world.service.broken = set(range(20, 170))
@@ -132,7 +132,7 @@ def test_150_failing_customers_in_a_row_delay_the_others_by_about_an_hour() -> N
     world.run(story())
 
 
-@pytest.mark.shows("R16")
+@pytest.mark.shows("S16")
 @pytest.mark.campaign
 @pytest.mark.parametrize(("option", "pages"), [("", {"report:overdue": 1}), (", late_after=4 * 3600", {})])
 def test_long_list_without_a_schedule_pages_unless_late_after_covers_it(option: str, pages: dict[str, int]) -> None:

@@ -142,7 +142,7 @@ def test_form(world: World, form: Form, fault: Fault) -> None:
     check_rounds(world)
 
 
-@pytest.mark.shows("R6")
+@pytest.mark.shows("S6")
 @pytest.mark.parametrize("form", CATCH_ALL_FORMS, ids=lambda form: form.name)
 def test_heartbeat_stops_a_loop_that_catches_every_exception(world: World, form: Form) -> None:
     world.work_s = form.work_s

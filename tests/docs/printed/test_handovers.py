@@ -73,7 +73,7 @@ def server() -> Iterator[Redis]:
     [
         pytest.param(CONSUMER, id="redis.asyncio", marks=pytest.mark.shows("Q1")),
         pytest.param(THREADS, id="to_thread", marks=[pytest.mark.shows("Q2"), pytest.mark.campaign]),
-        pytest.param(CATCH_ALL, id="catch-all", marks=pytest.mark.shows("R6")),
+        pytest.param(CATCH_ALL, id="catch-all", marks=pytest.mark.shows("S6")),
     ],
 )
 @pytest.mark.parametrize("handovers", [2, pytest.param(20, marks=[pytest.mark.campaign, pytest.mark.timeout(900)])])

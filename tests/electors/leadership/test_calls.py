@@ -284,7 +284,7 @@ def test_loop_that_swallows_the_error_of_a_child_task_is_still_cancelled(service
     assert second.runner.is_leader
 
 
-@pytest.mark.shows("R6")
+@pytest.mark.shows("S6")
 @BOTH_TOOLS
 @pytest.mark.parametrize(("pause", "in_child_task"), [(None, False), (None, True), (1, False)])
 def test_loop_that_catches_every_exception_begins_no_further_step(
@@ -353,7 +353,7 @@ def test_task_that_catches_the_error_of_each_heartbeat_cannot_block_its_event_lo
     assert len(errors) == REFUSED_HEARTBEATS_MAX
 
 
-@pytest.mark.shows("R7")
+@pytest.mark.shows("S7")
 @BOTH_TOOLS
 @pytest.mark.parametrize("closes_after_s", [5, 30])
 def test_call_that_has_timed_out_does_not_delay_closing(service: Service, tool: str, closes_after_s: int) -> None:
@@ -370,7 +370,7 @@ def test_call_that_has_timed_out_does_not_delay_closing(service: Service, tool: 
     assert closing.done()
 
 
-@pytest.mark.shows("R7")
+@pytest.mark.shows("S7")
 def test_closing_waits_a_minute_for_a_call_that_has_lost_its_lease_without_hanging(service: Service) -> None:
     async def work() -> None:
         try:

@@ -36,7 +36,7 @@ tenure.serve(coordinator, job)
 }
 
 
-@pytest.mark.shows("R7")
+@pytest.mark.shows("S7")
 @pytest.mark.parametrize(
     "form", [each if each == "repeated" else pytest.param(each, marks=pytest.mark.campaign) for each in FORMS]
 )

@@ -58,7 +58,7 @@ def test_systemd_units_restart_and_hand_over_the_lock(tmp_path: Path) -> None:
 
 
 @pytest.mark.campaign
-@pytest.mark.shows("R10")
+@pytest.mark.shows("S10")
 def test_container_of_a_daemon_goes_through_a_rollout_and_a_crash(tmp_path: Path) -> None:
     all_pass(tmp_path, "daemon")
 

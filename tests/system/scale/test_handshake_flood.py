@@ -160,7 +160,7 @@ def read_briefly(connection: socket.socket) -> None:
             pass
 
 
-@pytest.mark.shows("R2")
+@pytest.mark.shows("S2")
 def test_crafted_chains_depose_no_leader_and_cost_no_lease(group: NodeGroup) -> None:
     """The stranger dials the Raft leader, and also waits at a stopped node's address, which everybody dials."""
     chain = [crafted.slow_certificate()] * CHAIN_LENGTH
