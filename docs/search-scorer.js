@@ -1,9 +1,20 @@
-// Ranks the site's search results. The weights are Sphinx's defaults. In addition, a page whose title contains the
-// whole query comes before API entries, and before pages that only have one of its words in a heading.
+// Ranks the site's search results. The weights are Sphinx's defaults, with three additions:
+//
+// - A page or section whose title contains the whole query comes first.
+// - Several words usually describe a symptom, so the runbook comes next if it has them all. Otherwise it would lose to
+//   every page that has one of the words in a heading.
+// - The pages about tenure's internals come last.
 var Scorer = {
-  score: ([, title, anchor, , score]) => {
+  score: ([page, title, anchor, , score]) => {
     const query = (new URLSearchParams(location.search).get("q") || "").trim().toLowerCase();
-    return !anchor && query && title.toLowerCase().includes(query) ? score + 10 : score;
+    const isInTitle = query && title.toLowerCase().split(" > ").at(-1).includes(query);
+    if (isInTitle && !anchor) {
+      return score + 20;
+    }
+    if (query.includes(" ") && (isInTitle || page === "docs/runbook")) {
+      return isInTitle ? score + 18 : 17;
+    }
+    return /^docs\/(architecture|contributing|protocol|raft|storage|testing)$/.test(page) ? score - 12 : score;
   },
   objNameMatch: 11,
   objPartialMatch: 6,

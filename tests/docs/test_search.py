@@ -54,6 +54,8 @@ IN_TROUBLE = {
             "no quorum", "disk full", "rotate secret", "leader keeps changing", "schedule missed", "node down",
             "power outage", "pod not ready", "connection refused", "certificate expired", "database restored",
             "out of memory", "duplicate emails", "job not running", "CrashLoopBackOff",
+            "not ready after deploy", "task stuck unfinished", "processed twice after deployment",
+            "scheduled job stopped running", "periodic task not firing", "voter has not responded",
         ),
         "runbook",
     ),
