@@ -94,3 +94,28 @@ def test_takeover_after_a_recovery_does_not_bring_the_problem_back(fleet: Fleet,
         replicas.run(45)
     assert replicas.run(120, outcome)[-1] == []
     assert replicas.run(STEP_S) == [[]]
+
+
+@pytest.mark.parametrize("broken_slots", [0, 1])
+def test_slots_recover_as_soon_as_a_single_command_does(fleet: Fleet, broken_slots: int) -> None:
+    options = tenure.ElectionOptions(lease_time=10, max_leaders=2)
+    processes = [fleet.process(f"replica-{number}") for number in range(2)]
+    reporters = [ElectionReporter(each, "consumer", "command", options) for each in processes]
+
+    def start(number: int, *, fails: bool) -> None:
+        lease = processes[number].acquire("consumer", lease_time=3600, max_leaders=2)
+        assert lease is not None
+        reporters[number].elected(lease)
+        fleet.advance(2)
+        if fails:
+            reporters[number].ended(lease, Outcome.FAILED, ChildProcessError(FAILURE))
+            lease.release(Outcome.FAILED)
+            fleet.advance(2)
+
+    for number in (0, 1) * 3:
+        start(number, fails=True)
+    assert fleet.problems() == FAILING
+    for number in range(broken_slots, 2):
+        start(number, fails=False)
+    fleet.advance(STEADY_S + STEP_S)
+    assert fleet.problems() == FAILING * broken_slots
