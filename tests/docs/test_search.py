@@ -61,9 +61,9 @@ IN_TROUBLE = {
     ),
     "high availability": "setups",
     "graceful shutdown": "leader",
-    "function hangs": "unhealthy-replicas",
-    "roll back": "guide",
-    "systemd": "guide",
+    "function hangs": "runbook",
+    "roll back an upgrade": "guide",
+    "plain machines": "guide",
     "daemon": "daemon",
 }  # fmt: skip
 SIDEBAR_LINKS_MAX = 25
