@@ -158,6 +158,7 @@ def test_a_program_runs_on_the_installed_wheel(python: Path, tmp_path: Path) -> 
 
 
 @needs_repository
+@pytest.mark.campaign
 @pytest.mark.shows("N6")
 def test_a_program_runs_after_installing_a_zip_of_the_last_commit(tmp_path: Path) -> None:
     subprocess.run(
