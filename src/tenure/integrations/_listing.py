@@ -32,6 +32,14 @@ NEXT_STEP_MS: Final = 1000
 PENDING_RUNS_MAX: Final = 10_000
 
 
+def log_retry(name: str, error: Exception) -> None:
+    """An outage, a lost lease or a shutdown is routine here. Any other error is a bug that hides problems."""
+    if isinstance(error, CoordinationError):
+        log.info("job.retry name=%s error=%s", name, error)
+    else:
+        log.warning("job.retry name=%s error=%s", name, error, exc_info=error)
+
+
 class SchedulerEntry(NamedTuple):
     """A periodic task in Celery beat or APScheduler. ``run`` triggers it once, or is None if it cannot run now."""
 
@@ -142,8 +150,7 @@ class SchedulerListing:
                 work()
         except Exception as error:
             if not self._coordinator.closed:
-                cause = None if isinstance(error, CoordinationError) else error
-                log.log(logs.retry_level(error), "job.retry name=%s error=%s", self._owner, error, exc_info=cause)
+                log_retry(self._owner, error)
 
     async def _update(self, lease: Lease) -> None:
         storage = self._storage

@@ -6,9 +6,8 @@ from typing import Final
 
 from tenure._coordinator import Coordinator
 from tenure.electors.leadership.latch import LeaderLatch
-from tenure.integrations._listing import TIMEOUT_S, SchedulerListing
+from tenure.integrations._listing import TIMEOUT_S, SchedulerListing, log_retry
 from tenure.runtime import logs
-from tenure.runtime.errors import CoordinationError
 
 log = logs.Logger(__name__)
 
@@ -42,8 +41,7 @@ class StandbyCheck:
             try:
                 self._report(self._neglected())
             except Exception as error:
-                cause = None if isinstance(error, CoordinationError) else error
-                log.log(logs.retry_level(error), "job.retry name=%s error=%s", self._name, error, exc_info=cause)
+                log_retry(self._name, error)
         latch._service.warn(self._message)
 
     def _neglected(self) -> set[str]:
