@@ -188,6 +188,7 @@ def test_signals_for_reloading_reach_the_command_and_end_nothing(runs: Locks, tm
     for count, name in enumerate(names, 1):
         for process in (int(guard), standby.pid, leader.pid):
             os.kill(process, signal.Signals[f"SIG{name}"])
+        # The lambda is only called during this iteration.
         eventually(lambda: lines(log) == [guard, *names[:count]], WITHIN_S)  # noqa: B023
         read_until(standby, f"received SIG{name}")
     leader.terminate()

@@ -294,6 +294,7 @@ class Faults:
             assert replica.process.wait(PATIENCE_S) == 0, "an orderly stop exits with 0"
             replica.start()
             if was_leader:
+                # The lambda is only called during this iteration.
                 wait(lambda: self._group.starts()[-1].at > began, "another replica takes over")  # noqa: B023
                 gap_s = self._group.starts()[-1].at - replica.said("the command has stopped")[-1]
                 self.figures["gap between the daemons at an orderly stop"].append(gap_s)

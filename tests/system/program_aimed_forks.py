@@ -53,6 +53,7 @@ def main(during: str, address: str, secret: str, *files: str) -> None:
         attacked = tenure.connect(f"127.0.0.1:{server.getsockname()[1]}", wait=False, **access)
         with suppress(tenure.CoordinationError):
             attacked.acquire("never", timeout=1)
+    # Replacing the method is how this program learns that a handshake is running.
     ssl.SSLObject.do_handshake = announce_handshake  # type: ignore[method-assign,assignment]
     threading.Thread(target=keep_connecting, args=(address, access), daemon=True).start()
     for number in range(FORKS):

@@ -57,6 +57,7 @@ def reading(monkeypatch: pytest.MonkeyPatch) -> Iterator[Reading]:
     wrap_bio = ssl.SSLContext.wrap_bio
 
     def wrap_and_watch(context: ssl.SSLContext, *args: ssl.MemoryBIO, **options: object) -> ssl.SSLObject:
+        # This private hook is called from inside a handshake, and has no type stub.
         context._msg_callback = held.message  # type: ignore[attr-defined]
         watched.add(context)
         return wrap_bio(context, *args, **options)  # type: ignore[arg-type]
