@@ -8,8 +8,8 @@ from typing import Any, Final, TypeVar
 
 from tenure.cluster.client import index_requests, operations, record_requests
 from tenure.cluster.client.acquire import AcquireRequest
-from tenure.cluster.client.census import Census
-from tenure.cluster.client.facts import CensusCall, facts_of, group_facts
+from tenure.cluster.client.facts import DiscoveryCall, facts_of, group_facts
+from tenure.cluster.client.group_discovery import DiscoveredGroup
 from tenure.cluster.client.group_info import GroupInfoCache
 from tenure.cluster.client.lease_requests import ExtendRequest, ReleaseRequest, VerifyRequest
 from tenure.cluster.client.link.connector import Connector
@@ -271,11 +271,13 @@ class RaftBackend(Backend):
         try:
             leader = await wait(self.request(operations.LEADER_STATUS, min(timeout_s, operations.ELECTION_WAIT_S)))
         except CoordinationError:
-            census: Census | None = await wait(
-                CensusCall(self._env, self.dispatcher, self._connector, self._role, None)
+            discovered: DiscoveredGroup | None = await wait(
+                DiscoveryCall(self._env, self.dispatcher, self._connector, self._role, None)
             )
-            if census is None or census.group.has_quorum:
+            if discovered is None or discovered.group.has_quorum:
                 raise
-            return facts_of(census.group, group_facts(census, None))
-        nodes: Census = await wait(CensusCall(self._env, self.dispatcher, self._connector, self._role, leader))
+            return facts_of(discovered.group, group_facts(discovered, None))
+        nodes: DiscoveredGroup = await wait(
+            DiscoveryCall(self._env, self.dispatcher, self._connector, self._role, leader)
+        )
         return facts_of(leader, group_facts(nodes, leader))

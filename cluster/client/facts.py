@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
-from tenure.cluster.client.census import Census, explore
+from tenure.cluster.client.group_discovery import DiscoveredGroup, explore
 from tenure.cluster.client.link.connector import Connector
 from tenure.cluster.client.link.direct import ask_nodes
 from tenure.cluster.client.link.dispatcher import Dispatcher
@@ -29,8 +29,8 @@ NODES_ASKED_MAX: Final = 16
 ANSWER_TIMEOUT_S: Final = 2.0
 
 
-class CensusCall(Request):
-    """Asks the nodes for their status. The result is a ``Census``, or None if no node has responded.
+class DiscoveryCall(Request):
+    """Asks the nodes for their status. The result is a ``DiscoveredGroup``, or None if no node has responded.
 
     Args:
         leader: the leader's reply to REPLICAS, or None if there was none.
@@ -51,7 +51,7 @@ class CensusCall(Request):
             self.on_stopped()
         else:
             self._dispatcher.open_calls[self] = None
-            self._task = self._env.spawn(self._run(), "tenure-census")
+            self._task = self._env.spawn(self._run(), "tenure-discovery")
 
     async def _run(self) -> None:
         try:
@@ -61,7 +61,7 @@ class CensusCall(Request):
         finally:
             self._dispatcher.open_calls.pop(self, None)
 
-    async def _with_leader(self, leader: NodeStatus) -> Census:
+    async def _with_leader(self, leader: NodeStatus) -> DiscoveredGroup:
         rows = sorted(leader.members, key=lambda row: row.role == "spare")
         silent = {row.node_id for row in rows if not is_responsive(leader, row)}
         # The client's own addresses may lead to a second group.
@@ -73,25 +73,29 @@ class CensusCall(Request):
         refusals = {
             row.node_id: answer for row in rows if isinstance(answer := answers.get(row.node_id), AuthenticationError)
         }
-        return Census([leader.node_id, *given], {leader.node_id: leader, **statuses}, refusals)
+        return DiscoveredGroup([leader.node_id, *given], {leader.node_id: leader, **statuses}, refusals)
 
-    async def _without_leader(self) -> Census | None:
-        census = await self._explore(self._connector, self._dispatcher.link.addresses)
+    async def _without_leader(self) -> DiscoveredGroup | None:
+        discovered = await self._explore(self._connector, self._dispatcher.link.addresses)
         unrestricted = self._connector.unrestricted()
-        if census is None or census.group.report.cluster_id or unrestricted is self._connector:
-            return census
+        if discovered is None or discovered.group.report.cluster_id or unrestricted is self._connector:
+            return discovered
         # A new replica uses no other node, although it may be waiting for a group that has lost its leader.
-        wider = await self._explore(unrestricted, census.group.replicas)
+        wider = await self._explore(unrestricted, discovered.group.replicas)
         if wider is None or wider.group.has_quorum:
-            return census
-        return Census(census.given, {**census.answers, **wider.answers}, {**census.refusals, **wider.refusals})
+            return discovered
+        return DiscoveredGroup(
+            discovered.given, {**discovered.answers, **wider.answers}, {**discovered.refusals, **wider.refusals}
+        )
 
-    async def _explore(self, connector: Connector, addresses: Sequence[str]) -> Census | None:
+    async def _explore(self, connector: Connector, addresses: Sequence[str]) -> DiscoveredGroup | None:
         try:
-            census = await explore(self._env, connector, self._role, addresses, ANSWER_TIMEOUT_S, most=NODES_ASKED_MAX)
+            discovered = await explore(
+                self._env, connector, self._role, addresses, ANSWER_TIMEOUT_S, most=NODES_ASKED_MAX
+            )
         except CoordinationError:
             return None
-        return replace(census, given=self._connector.endpoints)
+        return replace(discovered, given=self._connector.endpoints)
 
     def give_up(self) -> None:
         self._dispatcher.open_calls.pop(self, None)
@@ -113,16 +117,16 @@ def facts_of(status: NodeStatus, group: GroupFacts | None = None) -> BackendFact
     )
 
 
-def group_facts(census: Census, leader: NodeStatus | None) -> GroupFacts:
-    status = leader or census.group
+def group_facts(discovered: DiscoveredGroup, leader: NodeStatus | None) -> GroupFacts:
+    status = leader or discovered.group
     # A node may have answered at several addresses.
-    nodes = list({node.node_id: node for node in census.nodes.values()}.values())
+    nodes = list({node.node_id: node for node in discovered.nodes.values()}.values())
     logged = {} if leader else last_voters(status.report, [node.report for node in nodes])
     voters = list(logged) if logged or (status.report.members and not leader) else status.voting_members
     return GroupFacts(
         voters=tuple(voters),
         nodes=tuple(map(_node_facts, nodes)),
-        wanted_voters=census.voters,
+        wanted_voters=discovered.voters,
         unchanged_s=status.members_age_ms / 1000,
         spares=sum(row.role in ("spare", "joining") for row in status.members),
         formed=any(node.report.cluster_id or node.report.has_data for node in nodes),
@@ -131,10 +135,12 @@ def group_facts(census: Census, leader: NodeStatus | None) -> GroupFacts:
         leaderless_s=None if leader else _leaderless_s(nodes),
         silent_s={} if leader is None else {address: ms / 1000 for address, ms in leader.silent_ms.items()},
         refusals=status.peer_refusals,
-        locked_out={address: str(error) for address, error in census.refusals.items()},
-        tls_failures={address: error.detail for address, error in census.refusals.items() if error.hint == TLS_HINT},
+        locked_out={address: str(error) for address, error in discovered.refusals.items()},
+        tls_failures={
+            address: error.detail for address, error in discovered.refusals.items() if error.hint == TLS_HINT
+        },
         replace_after_s=status.replace_after_ms / 1000,
-        second_group=census.second_group,
+        second_group=discovered.second_group,
     )
 
 

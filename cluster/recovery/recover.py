@@ -13,7 +13,7 @@ from itertools import takewhile
 from typing import Any, Final
 
 from tenure.cluster.client import replies
-from tenure.cluster.client.census import Census, explore
+from tenure.cluster.client.group_discovery import DiscoveredGroup, explore
 from tenure.cluster.client.link.connector import Connector
 from tenure.cluster.client.link.direct import LINK_ERRORS, ask_nodes, call_node
 from tenure.cluster.group import succession
@@ -89,8 +89,8 @@ class Recovery:
         """
         until = self._env.clock() + QUORUM_FADES_S
         while True:
-            census = await explore(self._env, self._connector, "admin", addresses, STATUS_TIMEOUT_S)
-            statuses = census.answers
+            discovered = await explore(self._env, self._connector, "admin", addresses, STATUS_TIMEOUT_S)
+            statuses = discovered.answers
             leader = next((status.leader for status in statuses.values() if status.has_quorum), None)
             if leader is None:
                 break
@@ -100,7 +100,7 @@ class Recovery:
                     f"see '{program()} status'; nothing was changed",
                 )
             await sleep(self._env, POLL_S)
-        _check_refusals(census, ignored)
+        _check_refusals(discovered, ignored)
         reports = {address: status.report for address, status in statuses.items()}
         distinct = {report.incarnation: (address, report) for address, report in reports.items()}
         # A node without data knows only the members in its settings.
@@ -174,13 +174,13 @@ class Recovery:
         raise Indeterminate(f"the replica at {address} did not {what} within {self._timeout_s:g} s", _REPEAT_HINT)
 
 
-def _check_refusals(census: Census, ignored: Collection[str]) -> None:
-    if refusing := sorted(address for address in census.refusals if address not in ignored):
+def _check_refusals(discovered: DiscoveredGroup, ignored: Collection[str]) -> None:
+    if refusing := sorted(address for address in discovered.refusals if address not in ignored):
         raise AuthenticationError(
             f"the secret or certificate differs from that of {', '.join(refusing)}, where the Raft group may still be "
-            f"running ({census.refusals[refusing[0]].detail})",
+            f"running ({discovered.refusals[refusing[0]].detail})",
             "undo any recent change of it; only if another service has those addresses now, pass "
-            f"--ignore {','.join(sorted(census.refusals))}",
+            f"--ignore {','.join(sorted(discovered.refusals))}",
         )
 
 

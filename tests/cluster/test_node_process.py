@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 import tenure
-from tenure.cli.group.access import census_of
+from tenure.cli.group.access import discover_group
 from tenure.cli.main import actions_of, make_parser
 from tenure.cluster.replica import delay, shared_node
 from tests.cluster.group.support import WITHIN_S, Fleet
@@ -123,6 +123,6 @@ def test_node_beside_busy_threads_names_the_option(
             parser = make_parser("status", actions_of("status")[""], "tenure")
             options = parser.finish(parser.parse_args(["--connect", address, "--timeout", str(WITHIN_S)]))
             # The figure covers only the latest window, and one as short as this can have a median below the limit.
-            eventually(lambda: census_of(options).answers[address].delay_ms > 0, WITHIN_S)
+            eventually(lambda: discover_group(options).answers[address].delay_ms > 0, WITHIN_S)
         finally:
             done.set()

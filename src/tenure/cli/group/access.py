@@ -13,7 +13,7 @@ from tenure.runtime.errors import Unavailable
 
 if TYPE_CHECKING:
     from tenure._coordinator import Coordinator
-    from tenure.cluster.client.census import Census
+    from tenure.cluster.client.group_discovery import DiscoveredGroup
     from tenure.cluster.client.link.connector import TcpConnector
     from tenure.cluster.platform.env import RealEnv
     from tenure.runtime.io_thread import IoThread
@@ -49,11 +49,11 @@ def direct_access(args: argparse.Namespace) -> Iterator[tuple[IoThread[RealEnv],
         io.stop()
 
 
-def census_of(
+def discover_group(
     args: argparse.Namespace, *, admin: bool = False, until_leader: bool = False, also: Sequence[str] = ()
-) -> Census:
+) -> DiscoveredGroup:
     """Ask the given nodes, and those that they know of. Raises the errors of ``tenure.connect``."""
-    from tenure.cluster.client.census import explore, leads
+    from tenure.cluster.client.group_discovery import explore, leads
 
     # This waits for a node that is still starting, and explains a failure as every other command does.
     open_coordinator(args, admin=admin).close()
@@ -65,18 +65,20 @@ def census_of(
         return replace(io.run(asking), given=addresses)
 
 
-def open_at(args: argparse.Namespace, census: Census, *, admin: bool = False) -> Coordinator:
+def open_at(args: argparse.Namespace, discovered: DiscoveredGroup, *, admin: bool = False) -> Coordinator:
     """Connect to the group through the node that knows it best, and through the given nodes that are members."""
     from tenure._coordinator import Coordinator
     from tenure.cluster.client.connect import open_client
 
-    members = [address for address in census.given if address in census.nodes and census.nodes[address].member]
+    members = [
+        address for address in discovered.given if address in discovered.nodes and discovered.nodes[address].member
+    ]
     connector = _connector(args)
-    connector.endpoints = list(dict.fromkeys([census.source, *members]))
+    connector.endpoints = list(dict.fromkeys([discovered.source, *members]))
     connector.discovery = None
     return Coordinator(open_client(connector, timeout=args.timeout, role="admin" if admin else "client"))
 
 
 def open_group(args: argparse.Namespace, *, admin: bool = False) -> Coordinator:
     """Like ``open_coordinator``, for the commands that administer a Raft group."""
-    return open_at(args, census_of(args, admin=admin, until_leader=True), admin=admin)
+    return open_at(args, discover_group(args, admin=admin, until_leader=True), admin=admin)

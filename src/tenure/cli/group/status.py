@@ -6,7 +6,7 @@ import argparse
 
 from tenure._options import Parser
 from tenure._settings import CLIENT, JSON
-from tenure.cli.group.access import census_of
+from tenure.cli.group.access import discover_group
 from tenure.cli.output import duration, emit, emit_json, printable, table, yes_no
 from tenure.core.plain import plain
 from tenure.runtime.text import plural, program
@@ -38,18 +38,23 @@ def execute(args: argparse.Namespace) -> int:
     from tenure.cli.main import EXIT_UNAVAILABLE
     from tenure.cluster.client.rows import cluster_status
 
-    census = census_of(args, until_leader=True)
-    status = cluster_status(census.group)
-    waiting = {node.node_id: node.problem for node in census.nodes.values() if node.problem}
+    discovered = discover_group(args, until_leader=True)
+    status = cluster_status(discovered.group)
+    waiting = {node.node_id: node.problem for node in discovered.nodes.values() if node.problem}
     exit_status = 0 if status.has_quorum and status.leader else EXIT_UNAVAILABLE
     if args.json:
         emit_json(
-            {**plain(status), "voters": census.voters, "waiting": waiting, "second_group": census.second_group or None}
+            {
+                **plain(status),
+                "voters": discovered.voters,
+                "waiting": waiting,
+                "second_group": discovered.second_group or None,
+            }
         )
         return exit_status
     emit(
         f"cluster id    {plain(status.cluster_id) or 'none: this node has not joined a Raft group yet'}\n"
-        f"kind          {_kind(census.voters)}\n"
+        f"kind          {_kind(discovered.voters)}\n"
         f"Raft leader   {status.leader or 'none'} (term {status.term})\n"
         f"quorum        {'yes' if status.has_quorum else 'no'}\n"
         f"tolerates     {plural(status.tolerates, 'more failure')}\n"
@@ -63,13 +68,13 @@ def execute(args: argparse.Namespace) -> int:
         )
         + f"reported by   {status.node_id} ({status.role})\n\n"
     )
-    rows = [(m.node_id, m.role, yes_no(m.connected), m.match_index, m.lag, m.level) for m in census.group.members]
+    rows = [(m.node_id, m.role, yes_no(m.connected), m.match_index, m.lag, m.level) for m in discovered.group.members]
     emit(table(("member", "role", "connected", "match", "lag", "max format level"), rows))
     for address, problem in waiting.items():
         emit(f"\n{printable(f'{address} is waiting: {problem}')}\n")
-    if census.second_group:
-        emit(f"\nThere is a second Raft group at {printable(census.second_group)}.\n")
-    if exit_status or census.second_group:
+    if discovered.second_group:
+        emit(f"\nThere is a second Raft group at {printable(discovered.second_group)}.\n")
+    if exit_status or discovered.second_group:
         emit(f"\nTo check all nodes and get advice, run: {program()} doctor\n")
     elif status.leader != status.node_id:
         emit("\nOnly the Raft leader knows each member's lag, and it did not respond to this command.\n")

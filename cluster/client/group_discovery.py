@@ -28,7 +28,7 @@ async def explore(
     timeout_s: float,
     enough: Callable[[NodeStatus], bool] = lambda status: False,
     most: int | None = None,
-) -> Census:
+) -> DiscoveredGroup:
     """Ask these addresses and all that their answers name, until an answer is ``enough``.
 
     With ``most``, only that many of the given addresses are asked, and that many of the named ones, voters first.
@@ -48,7 +48,7 @@ async def explore(
         addresses = list(dict.fromkeys([*voters, *(each for status in statuses.values() for each in status.replicas)]))
     if statuses:
         refusals = {address: each for address, each in answers.items() if isinstance(each, AuthenticationError)}
-        return Census(given, statuses, refusals)
+        return DiscoveredGroup(given, statuses, refusals)
     for error in answers.values():
         if isinstance(error, CoordinationError):
             raise error
@@ -57,7 +57,7 @@ async def explore(
 
 
 @dataclass(frozen=True)
-class Census:
+class DiscoveredGroup:
     """The result of ``explore``, as a description of one group.
 
     Attributes:
