@@ -13,8 +13,8 @@ from tenure.cluster.platform.wakeup import Wakeup, sleep
 from tenure.cluster.protocol.codec import pack
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.protocol.maps import from_map, to_map
+from tenure.cluster.replica.finder import RESPONSE_TIMEOUT_S
 from tenure.cluster.replica.node import Node
-from tenure.cluster.replica.scout import RESPONSE_TIMEOUT_S
 from tenure.runtime import logs
 from tenure.runtime.errors import Unavailable
 

@@ -25,8 +25,8 @@ from tenure.cluster.protocol.maps import from_map, to_map
 from tenure.cluster.protocol.status import MemberStatus, NodeStatus
 from tenure.cluster.replica.contact import LeaderContact
 from tenure.cluster.replica.drain import RemainingWork
+from tenure.cluster.replica.finder import ReplicaFinder
 from tenure.cluster.replica.node import Node
-from tenure.cluster.replica.scout import Scout
 from tenure.cluster.server import replies
 from tenure.cluster.server.context import TICK, Handlers, Responder
 from tenure.cluster.server.handlers import change_group
@@ -86,10 +86,16 @@ class Manager:
     """Manages the group during one of this node's terms as the leader."""
 
     def __init__(
-        self, env: Env, node: Node, config: NodeConfig, last_view: GroupView | None, scout: Scout, call_back: CallBack
+        self,
+        env: Env,
+        node: Node,
+        config: NodeConfig,
+        last_view: GroupView | None,
+        finder: ReplicaFinder,
+        call_back: CallBack,
     ) -> None:
         self._env = env
-        self._scout = scout
+        self._finder = finder
         self._call_back = call_back
         self._server = node.server
         self._raft = node.raft
@@ -244,7 +250,7 @@ class Manager:
             target=status.voters,
             replace_after_s=self._replace_after_s,
             others_stay=bool(staying),
-            discovered=self._scout.discovered,
+            discovered=self._finder.discovered,
         )
         if group.target:
             self._wind_down(group, current)
@@ -436,7 +442,7 @@ class Manager:
 
 
 def handlers(
-    env: Env, node: Node, config: NodeConfig, contact: LeaderContact, scout: Scout, call_back: CallBack
+    env: Env, node: Node, config: NodeConfig, contact: LeaderContact, finder: ReplicaFinder, call_back: CallBack
 ) -> Handlers:
     """Return the handlers with which a node manages its group whenever it is the leader."""
     manager: Manager | None = None
@@ -444,7 +450,7 @@ def handlers(
     def handle(method: Callable[..., None], connection: Connection, operation: list[Any], respond: Responder) -> None:
         nonlocal manager
         if manager is None or manager.term != node.raft.term:
-            manager = Manager(env, node, config, contact.last_view, scout, call_back)
+            manager = Manager(env, node, config, contact.last_view, finder, call_back)
         method(manager, connection, operation, respond)
 
     return {

@@ -27,10 +27,10 @@ from tenure.cluster.replica import manager
 from tenure.cluster.replica.contact import LeaderContact
 from tenure.cluster.replica.directory import DataDirectory, ReplicaPhase
 from tenure.cluster.replica.drain import Departure, NodeDrain
+from tenure.cluster.replica.finder import ReplicaFinder
 from tenure.cluster.replica.history import VoterHistory, report_absences
 from tenure.cluster.replica.node import Node, NodeOwner
 from tenure.cluster.replica.processes import Processes
-from tenure.cluster.replica.scout import Scout
 from tenure.cluster.replica.static_group import StaticGroup
 from tenure.cluster.replica.survivor import Survivor
 from tenure.cluster.server.context import Handlers
@@ -91,7 +91,7 @@ class Replica(NodeOwner):
         self._zone = config.zone or machine.default_zone()
 
         self._connector = ReplicaConnector(self)
-        self._scout = Scout(env, config, self._connector, self.tls)
+        self._finder = ReplicaFinder(env, config, self._connector, self.tls)
         self._contact = LeaderContact(env, self._connector, self)
         self._survivor = Survivor(env, config, self.directory, self)
         self._drain = NodeDrain(env, drain_s)
@@ -140,7 +140,7 @@ class Replica(NodeOwner):
         """An address at which this replica or its leader has recently seen another group, or an empty string."""
         view = self.view
         is_leader = view is not None and view.status.leader == self.address
-        return self._scout.second_group or ("" if view is None or is_leader else view.second_group)
+        return self._finder.second_group or ("" if view is None or is_leader else view.second_group)
 
     # Starting.
 
@@ -155,7 +155,7 @@ class Replica(NodeOwner):
         try:
             self.storage.check_in_place()
             self.directory.prepare(self.processes.state)
-            self.directory.listen = await self._scout.where_to_listen(self.config.listen)
+            self.directory.listen = await self._finder.where_to_listen(self.config.listen)
             self._note_host()
             await self._start_node()
             (await self.running()).continue_from(self.processes.state.observations)
@@ -216,8 +216,8 @@ class Replica(NodeOwner):
             logger.info("replica.forming node=%s founders=%s", self.address, ",".join(decision.founders))
             self.directory.founders = decision.founders
             self.update(restart=True, standing="active", voters=self.config.voters)
-        elif self._scout.back_off_s:
-            await sleep(self.env, self._scout.back_off_s)
+        elif self._finder.back_off_s:
+            await sleep(self.env, self._finder.back_off_s)
 
     async def _found(self) -> None:
         """Watch the node form the group with the other founders, and give that up if the conditions have ended."""
@@ -277,16 +277,16 @@ class Replica(NodeOwner):
         return True
 
     async def _discover(self) -> None:
-        await self._scout.discover()
+        await self._finder.discover()
         await self.running()
-        self.directory.choose_address(self._scout.listed)
+        self.directory.choose_address(self._finder.listed)
         self._note_host()
         self.update()
         await self.running()
 
     def _note_host(self) -> None:
         """Have the certificate checked once this host and the names in discovery are known, since it must name one."""
-        knows_names = self.config.discover is None or bool(self._scout.listed)
+        knows_names = self.config.discover is None or bool(self._finder.listed)
         if self.tls is not None and knows_names and self.directory.is_placed and not self.config.single:
             self.tls.own_host = self.directory.address.host
 
@@ -308,7 +308,7 @@ class Replica(NodeOwner):
 
     async def _join_or_decide(self) -> FormingDecision | None:
         """Join a group if one has formed, and return None. Otherwise return the decision about forming one."""
-        survey = await self._scout.search(self.report())
+        survey = await self._finder.search(self.report())
         if not await self._is_still_searching():
             return None
         me = self.report()
@@ -347,7 +347,7 @@ class Replica(NodeOwner):
             "replica.found_group node=%s cluster_id=%s at=%s", self.address, group.cluster_id.hex(), group.address
         )
         self._contact.switch_group(leader)
-        self._scout.forget_second_group()
+        self._finder.forget_second_group()
         self.become_spare(
             cluster_id=group.cluster_id, predecessors=group.predecessors, inherited=group.inherited, voters=group.voters
         )
@@ -374,7 +374,7 @@ class Replica(NodeOwner):
 
     async def _watch_for_recovery(self) -> None:
         """Ask all replicas, and take part in a recovery if the voters have returned at other addresses."""
-        survey = await self._survey([*self._scout.listed, *self._survivor.addresses()])
+        survey = await self._survey([*self._finder.listed, *self._survivor.addresses()])
         if self._change_group(survey):
             return
         self._learn_from(survey)
@@ -386,7 +386,7 @@ class Replica(NodeOwner):
             await sleep(self.env, min(LOOK_S * (len(survey.reports) // ANSWERS_PER_LOOK), RECOVERY_PAUSE_MAX_S))
 
     async def _survey(self, more: Sequence[str] = ()) -> Survey:
-        survey = await self._scout.look(self.report(), more, has_leader=self.view is not None)
+        survey = await self._finder.look(self.report(), more, has_leader=self.view is not None)
         await self.running()
         is_down = self.view is None and not survey.leader_for(self.meta.cluster_id) and forming.refusal(survey) is None
         self._group_down_since = min(self._group_down_since, self.env.clock()) if is_down else inf
@@ -402,7 +402,7 @@ class Replica(NodeOwner):
     def _learn_from(self, survey: Survey) -> None:
         me = self.report()
         if other := forming.second_group(me, survey):
-            self._scout.note_second_group(me, other)
+            self._finder.note_second_group(me, other)
         for other in survey.reports.values():
             if me.cluster_id and other.cluster_id == me.cluster_id:
                 self._become_managed(other.voters)
@@ -446,7 +446,7 @@ class Replica(NodeOwner):
             # Its own node takes part in the election.
             return ""
         members = [address for address in self._known_members() if address != self.address]
-        survey = await self._scout.ask(
+        survey = await self._finder.ask(
             self.address, members, lambda status: status.has_quorum and status.report.cluster_id == self.meta.cluster_id
         )
         return (await self.running()).leader() or survey.leader_for(self.meta.cluster_id)
@@ -608,7 +608,7 @@ class Replica(NodeOwner):
         self._closed = True
         for task in list(self._tasks):
             task.cancel()
-        self._scout.close()
+        self._finder.close()
         self._metrics_page.close()
         try:
             self._stop_node()
@@ -698,12 +698,12 @@ class Replica(NodeOwner):
     # What the replica adds to its node: ``NodeOwner``.
 
     def handlers(self, node: Node) -> Handlers:
-        managing = manager.handlers(self.env, node, self.config, self._contact, self._scout, self._call_back)
+        managing = manager.handlers(self.env, node, self.config, self._contact, self._finder, self._call_back)
         return {**managing, **self._survivor.handlers(node)}
 
     def _call_back(self, address: str, done: Callable[[str], None]) -> None:
         async def call() -> None:
-            done(await self._scout.why_unreachable(self.address, address))
+            done(await self._finder.why_unreachable(self.address, address))
 
         self.spawn(call(), "tenure-call-back")
 
@@ -719,7 +719,7 @@ class Replica(NodeOwner):
             self._history.note(members, self.env.wall())
 
     def replica_called(self, address: str) -> None:
-        self._scout.note_caller(address)
+        self._finder.note_caller(address)
 
     def complete_status(self, status: NodeStatus) -> NodeStatus:
         """Add this replica's report to its node's status. A node that is no member describes the group, not itself."""
@@ -738,7 +738,7 @@ class Replica(NodeOwner):
 
     def add_details(self, status: NodeStatus) -> NodeStatus:
         # The list of replicas lets a recovery find all survivors from any of them.
-        replicas = (*self._known_members(), *self._scout.listed)
+        replicas = (*self._known_members(), *self._finder.listed)
         return status._replace(replicas=replicas, changes=tuple(self._history.changes))
 
     def report(self) -> Report:

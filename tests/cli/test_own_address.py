@@ -20,7 +20,7 @@ from tenure.cli.group import own_address
 from tenure.cluster.config import NodeConfig
 from tenure.cluster.net.secrets import Secrets
 from tenure.cluster.platform.ports import Env
-from tenure.cluster.replica.scout import Scout
+from tenure.cluster.replica.finder import ReplicaFinder
 from tenure.cluster.storage import meta
 from tenure.runtime.address import Address
 from tests.cli.support_cli import WITHIN_S, start
@@ -64,8 +64,8 @@ def choose(stack: ExitStack, peers: list[str], **settings: Any) -> NodeConfig:
 
 
 def where_to_listen(config: NodeConfig) -> str:
-    scout = Scout(cast(Env, Machine()), config, Mock(), None)
-    return str(asyncio.run(scout.where_to_listen(config.listen)))
+    finder = ReplicaFinder(cast(Env, Machine()), config, Mock(), None)
+    return str(asyncio.run(finder.where_to_listen(config.listen)))
 
 
 @pytest.mark.shows("N29")

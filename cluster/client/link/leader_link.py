@@ -1,8 +1,8 @@
 """Finds the Raft leader, follows leader changes, and detects an unresponsive leader.
 
-The client uses at most one connection. While no leader is known, it stays connected to an arbitrary node, called the
-*scout*, which announces the new leader as soon as one is elected. The connection to an unresponsive leader is kept for
-a while, unless another node has become the leader, because the old one may just be busy.
+The client uses at most one connection. While no leader is known, it stays connected to an arbitrary node, which
+announces the new leader as soon as one is elected. The connection to an unresponsive leader is kept for a while, unless
+another node has become the leader, because the old one may just be busy.
 """
 
 from __future__ import annotations
@@ -242,7 +242,7 @@ class LeaderLink:
             return
         logger.info("link.lost address=%s leading=%s reason=%s", connection.address, self.leading, reason)
         now = self._env.clock()
-        self._search.failed(connection.address, reason, None, now, scouting=False)
+        self._search.failed(connection.address, reason, None, now, at_follower=False)
         self._search.begin(now, connection.address)
         self._drop(reason)
         if self._owner.needs_link() and not self._closed:
@@ -333,7 +333,7 @@ class LeaderLink:
         text = detail or str(error) or type(error).__name__
         logger.debug("link.dial_failed address=%s reason=%s", address, text)
         self._search.failed(
-            address, text, kind, self._env.clock(), scouting=self.connection is not None and not self.leading
+            address, text, kind, self._env.clock(), at_follower=self.connection is not None and not self.leading
         )
         self._search_now()
         self._owner.dial_failed()
@@ -346,7 +346,7 @@ class LeaderLink:
         if not self._belongs(welcome, now):
             stream.close("another cluster")
             self._search.failed(
-                address, "it belongs to another cluster", None, now, scouting=self.connection is not None
+                address, "it belongs to another cluster", None, now, at_follower=self.connection is not None
             )
             self._search_now()
             return

@@ -144,11 +144,11 @@ class LeaderSearch:
         return max(0.0, self._next_at - now)
 
     def failed(
-        self, address: str, text: str, kind: type[CoordinationError] | None, now: float, *, scouting: bool
+        self, address: str, text: str, kind: type[CoordinationError] | None, now: float, *, at_follower: bool
     ) -> None:
-        """Record a failed attempt. ``scouting`` means that the client is connected to a node that is not the leader."""
+        """Record a failed attempt. ``at_follower`` means that the client is connected to a node that does not lead."""
         self._failures[address] = _Failure(text, kind)
-        if scouting and address in self._node_at:
+        if at_follower and address in self._node_at:
             # This node is down. If it was the leader, an election is in progress, and the connected node will announce
             # the winner.
             self._next_at = now + ANNOUNCEMENT_WAIT_S

@@ -34,7 +34,7 @@ def attempts(search: LeaderSearch, since: float, until: float) -> list[tuple[flo
     while now < until:
         if address := search.next(now, "", ()):
             made.append((now, address))
-            search.failed(address, "refused", None, now, scouting=False)
+            search.failed(address, "refused", None, now, at_follower=False)
         now += max(search.wait_s(now), 0.001)
     return made
 
@@ -65,7 +65,7 @@ def handshakes_while_the_leader_is_overloaded(seconds: float) -> int:
     for now in (tick / 100 for tick in range(int(seconds * 100))):
         if dialling and now >= dialling[leader]:
             dialling.clear()
-            search.failed(leader, "timed out", None, now, scouting=bool(connected))
+            search.failed(leader, "timed out", None, now, at_follower=bool(connected))
         address = search.next(now, connected, dialling)
         count += bool(address)
         if address == leader:
@@ -130,7 +130,7 @@ def test_an_address_that_never_answered_is_not_tried_first_again() -> None:
     inner = ["10.0.0.1:7101", "10.0.0.2:7101"]
     search.learn(inner)
     for address in inner:
-        search.failed(address, "no answer", None, 0.0, scouting=False)
+        search.failed(address, "no answer", None, 0.0, at_follower=False)
     search.found("a:1", "10.0.0.1:7101")
     search.begin(100.0, "a:1")
     tried = [address for _, address in attempts(search, 100.0, 100.001 + 5 * 0.001)]
@@ -143,7 +143,7 @@ def test_an_address_that_never_answered_is_not_tried_first_again() -> None:
 
 def test_a_leader_that_was_listed_before_it_listened_is_tried_first() -> None:
     search = new_search()
-    search.failed("c:1", "refused", None, 0.0, scouting=False)
+    search.failed("c:1", "refused", None, 0.0, at_follower=False)
     search.begin(10.0)
     search.reached("a:1", "a:1", "c:1", 10.0)
     assert search.next(10.0, "a:1", ()) == "c:1"
@@ -152,7 +152,7 @@ def test_a_leader_that_was_listed_before_it_listened_is_tried_first() -> None:
 def test_a_leader_that_never_answered_gets_its_turn_while_the_hints_alternate() -> None:
     search = new_search()
     search.learn([*NODES, "d:1"])
-    search.failed("d:1", "refused", None, 0.0, scouting=False)
+    search.failed("d:1", "refused", None, 0.0, at_follower=False)
     search.begin(10.0)
     # The nodes b and c are cut off from the leader.
     hints, tried = {"a:1": "d:1", "b:1": "", "c:1": ""}, []
@@ -196,7 +196,7 @@ def test_an_error_type_counts_only_if_all_nodes_agree() -> None:
     search = new_search()
     for node in NODES:
         assert search.failure_info("", False).kind is None
-        search.failed(node, "no", AuthenticationError, 0.0, scouting=False)
+        search.failed(node, "no", AuthenticationError, 0.0, at_follower=False)
     assert search.failure_info("", False).kind is AuthenticationError
     assert all(node in search.failure_info("", False).text for node in NODES)
 

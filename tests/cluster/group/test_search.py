@@ -11,7 +11,7 @@ import pytest
 from tenure.cluster.group.forming import ASK_ALL_UP_TO
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.protocol.status import Report
-from tenure.cluster.replica.scout import SEARCH_CONCURRENCY, Scout
+from tenure.cluster.replica.finder import SEARCH_CONCURRENCY, ReplicaFinder
 
 pytestmark = pytest.mark.shows("N36")
 
@@ -34,8 +34,10 @@ async def survey(seed: int, *, searching: bool) -> tuple[list[str], int]:
 
     env = RealEnv(asyncio.get_running_loop())
     env.random.seed(seed)
-    scout = Scout(env, Mock(discover=None, peers=ADDRESSES), Mock(open=refuse), None)
-    result = await (scout.search(Report("me:7400", wanted_voters=3)) if searching else scout.ask("me:7400", ADDRESSES))
+    finder = ReplicaFinder(env, Mock(discover=None, peers=ADDRESSES), Mock(open=refuse), None)
+    result = await (
+        finder.search(Report("me:7400", wanted_voters=3)) if searching else finder.ask("me:7400", ADDRESSES)
+    )
     env.close()
     assert sorted(result.errors) == sorted(ADDRESSES)
     return called, highest

@@ -16,7 +16,7 @@ from tenure.cluster.raft.member_changes import MemberChanges
 from tenure.cluster.raft.members import JOINING
 from tenure.cluster.raft.node import RaftNode
 from tenure.cluster.recovery import recover
-from tenure.cluster.replica import manager, scout, survivor
+from tenure.cluster.replica import finder, manager, survivor
 from tenure.cluster.replica import replica as lifecycle
 from tenure.cluster.replica.contact import LeaderContact
 from tenure.cluster.replica.directory import DataDirectory
@@ -113,11 +113,14 @@ def _leaderless_groups_adopted() -> Iterator[None]:
     def all_led(survey: Any) -> Any:
         return survey._replace(led={each.cluster_id: each.address for each in survey.reports.values()})
 
-    async def search(own: scout.Scout, me: Any) -> Any:
+    async def search(own: finder.ReplicaFinder, me: Any) -> Any:
         return all_led(await original(own, me))
 
-    original = scout.Scout.search
-    with mock.patch.object(scout.Scout, "search", search), mock.patch.object(LeaderContact, "apply", _accepted):
+    original = finder.ReplicaFinder.search
+    with (
+        mock.patch.object(finder.ReplicaFinder, "search", search),
+        mock.patch.object(LeaderContact, "apply", _accepted),
+    ):
         yield
 
 
@@ -147,7 +150,7 @@ FORMING = {
         patched(lifecycle, "FORM_AFTER_S", 0.0), starts.briefly_disjoint, SECOND_GROUP
     ),
     "replicas found earlier are forgotten": _mutant(
-        patched(scout, "REMEMBERED_MAX", 0), starts.changing_sides, SECOND_GROUP, seed=1
+        patched(finder, "REMEMBERED_MAX", 0), starts.changing_sides, SECOND_GROUP, seed=1
     ),
     "only the latest answer is compared": _mutant(
         _arguments(forming, "decide", _only_listed), sequences.eight_of_ten_are_listed, UNSETTLED
@@ -181,7 +184,7 @@ FORMING = {
         _arguments(forming, "_choose_group", lambda groups: (groups[:1],)), sequences.two_groups, POLICY + "chose one"
     ),
     "a second group is soon forgotten": _mutant(
-        patched(scout, "SECOND_GROUP_S", 0.9), sequences.two_groups, POLICY + "stopped reporting"
+        patched(finder, "SECOND_GROUP_S", 0.9), sequences.two_groups, POLICY + "stopped reporting"
     ),
 }
 

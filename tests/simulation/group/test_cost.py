@@ -11,7 +11,7 @@ import pytest
 from tenure.cluster.client.link.direct import KeptLinks
 from tenure.cluster.group.forming import ASK_ALL_UP_TO, Survey, first_in_line
 from tenure.cluster.net import NodeNetwork
-from tenure.cluster.replica import scout
+from tenure.cluster.replica import finder
 from tests.simulation.group.costs import (
     WINDOW_S,
     check_cost_of_forming,
@@ -74,8 +74,8 @@ def test_many_replicas_without_a_leader_cause_little_work() -> None:
 def test_leader_calls_a_new_replica_back_once() -> None:
     async def add_spare(world: World) -> int:
         await world.form(spares=0)
-        call_back = scout.Scout.why_unreachable
-        with patch.object(scout.Scout, "why_unreachable", autospec=True, side_effect=call_back) as called:
+        call_back = finder.ReplicaFinder.why_unreachable
+        with patch.object(finder.ReplicaFinder, "why_unreachable", autospec=True, side_effect=call_back) as called:
             spare = world.add()
             await world.expect("the spare is ready", lambda: spare.is_ready, WINDOW_S)
         return called.call_count
@@ -96,7 +96,7 @@ def while_founders_hang() -> tuple[int, list[float]]:
             else:
                 machine.start()
         await world.sleep(30.0)
-        return [machine.replica._scout.back_off_s for machine in machines if machine.replica is not None]
+        return [machine.replica._finder.back_off_s for machine in machines if machine.replica is not None]
 
     with simulated(random.Random(0)) as world, patch.object(world.network, "dial", wraps=world.network.dial) as dial:
         pauses = world.loop.run_until_complete(wait_for_founders(world))
@@ -105,7 +105,7 @@ def while_founders_hang() -> tuple[int, list[float]]:
 
 @pytest.mark.shows("N36")
 def test_many_replicas_ask_slow_founders_less_often_and_at_different_times() -> None:
-    with patch.object(scout, "BACK_OFF_MAX_S", 0.0):
+    with patch.object(finder, "BACK_OFF_MAX_S", 0.0):
         without_pauses, _ = while_founders_hang()
     attempts, pauses = while_founders_hang()
     assert 0 < attempts < without_pauses / 2

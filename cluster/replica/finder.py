@@ -55,7 +55,7 @@ def _is_silent(address: str, survey: Survey) -> bool:
     return isinstance(survey.errors.get(address), OSError) and not survey.is_vacant(address)
 
 
-class Scout:
+class ReplicaFinder:
     """Surveys the other replicas. In each method, ``me`` is the replica that asks.
 
     Attributes:
