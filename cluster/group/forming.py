@@ -28,7 +28,7 @@ ASK_ALL_UP_TO: Final = 16
 """Up to this many replicas all ask each other, so that the founders can be chosen by their zones and ages."""
 
 
-class Survey(NamedTuple):
+class PollResult(NamedTuple):
     """The result of asking other replicas.
 
     Attributes:
@@ -87,78 +87,78 @@ class FormingDecision(NamedTuple):
 # A replica that has never seen a group.
 
 
-def decide(me: Report, survey: Survey) -> FormingDecision:
+def decide(me: Report, poll: PollResult) -> FormingDecision:
     """Return the next step for the replica ``me``."""
-    reports = list(survey.reports.values())
+    reports = list(poll.reports.values())
     usable = [
         each for each in reports if each.cluster_id and me.wanted_id in (b"", each.cluster_id, *each.predecessors)
     ]
-    if led := {each.cluster_id: each for each in usable if each.cluster_id in survey.led}:
+    if led := {each.cluster_id: each for each in usable if each.cluster_id in poll.led}:
         return _choose_group(list(led.values()))
     for report in reports:
         if (me.address, me.incarnation) in report.founders:
             return FormingDecision(formed=report.founders)
     if usable:
-        return FormingDecision(waiting=refusal(survey) or _leaderless(me, usable, survey))
-    if me.wanted_id or survey.lookup_error:
-        return FormingDecision(waiting=survey.lookup_error or why_no_leader(me, survey))
+        return FormingDecision(waiting=refusal(poll) or _leaderless(me, usable, poll))
+    if me.wanted_id or poll.lookup_error:
+        return FormingDecision(waiting=poll.lookup_error or why_no_leader(me, poll))
     found = {report.incarnation: report for report in reports}
     # An address that is no longer listed may have gone to another service.
-    listed_errors = {address: error for address, error in survey.errors.items() if address in survey.listed}
-    refused = refusal(survey._replace(errors=listed_errors))
-    if len(survey.addresses) <= ASK_ALL_UP_TO:
+    listed_errors = {address: error for address, error in poll.errors.items() if address in poll.listed}
+    refused = refusal(poll._replace(errors=listed_errors))
+    if len(poll.addresses) <= ASK_ALL_UP_TO:
         sees = _digest((each.address, each.incarnation, each.started_at) for each in found.values())
         eligible = found
     else:
-        sees = _digest(survey.addresses)
-        first = first_in_line(survey, me.wanted_voters)
-        eligible = {report.incarnation: report for address, report in survey.reports.items() if address in first}
+        sees = _digest(poll.addresses)
+        first = first_in_line(poll, me.wanted_voters)
+        eligible = {report.incarnation: report for address, report in poll.reports.items() if address in first}
         if me.incarnation not in eligible:
-            return FormingDecision(waiting=refused or _left_to(first, survey), sees=sees)
-    if waiting := refused or _incomplete(me, survey, found) or _disagreement(me, reports, sees):
+            return FormingDecision(waiting=refused or _left_to(first, poll), sees=sees)
+    if waiting := refused or _incomplete(me, poll, found) or _disagreement(me, reports, sees):
         return FormingDecision(waiting=waiting, sees=sees)
     return FormingDecision(founders=_founders(eligible.values(), me.wanted_voters), sees=sees)
 
 
-def first_in_line(survey: Survey, count: int) -> list[str]:
+def first_in_line(poll: PollResult, count: int) -> list[str]:
     """Return the addresses of the ``count`` replicas that ask everybody, and found the group, if there are many.
 
     The order is that of a checksum, because neighboring addresses are often on the same machine. A vacant address and a
     replica's second address are skipped, so the result is only final once all of its addresses have been asked.
     """
     first: dict[bytes | str, str] = {}
-    for address in sorted(survey.addresses, key=lambda each: (zlib.crc32(each.encode()), each)):
+    for address in sorted(poll.addresses, key=lambda each: (zlib.crc32(each.encode()), each)):
         if len(first) == count:
             break
-        if address in survey.reports:
-            first.setdefault(survey.reports[address].incarnation, address)
-        elif not survey.is_vacant(address):
+        if address in poll.reports:
+            first.setdefault(poll.reports[address].incarnation, address)
+        elif not poll.is_vacant(address):
             first[address] = address
     return list(first.values())
 
 
-def _left_to(first: Sequence[str], survey: Survey) -> CoordinationError:
-    for address in survey.listed:
-        if address in survey.errors:
-            return _unreachable(address, survey.errors[address])
+def _left_to(first: Sequence[str], poll: PollResult) -> CoordinationError:
+    for address in poll.listed:
+        if address in poll.errors:
+            return _unreachable(address, poll.errors[address])
     text = f"the replicas at {', '.join(first)} have not formed the Raft group yet"
     return Unavailable(text, "this is normal while replicas start; if it lasts, see replica.waiting in their logs")
 
 
-def has_nothing_to_protect(me: Report, survey: Survey) -> bool:
+def has_nothing_to_protect(me: Report, poll: PollResult) -> bool:
     """Return whether no other replica can have a group, as in the rollout that introduces tenure.
 
     An address that times out, or a node with another secret, may hide a group. One of many replicas relies on another
     that has asked all the same addresses.
     """
-    reports = survey.reports.values()
-    if me.wanted_id or survey.lookup_error or any(report.cluster_id or report.has_data for report in reports):
+    reports = poll.reports.values()
+    if me.wanted_id or poll.lookup_error or any(report.cluster_id or report.has_data for report in reports):
         return False
-    if not all(survey.is_vacant(address) for address in survey.errors if address in survey.listed):
+    if not all(poll.is_vacant(address) for address in poll.errors if address in poll.listed):
         return False
-    if survey.is_complete:
+    if poll.is_complete:
         return any(report.incarnation == me.incarnation for report in reports)
-    sees = _digest(survey.addresses)
+    sees = _digest(poll.addresses)
     return any(report.found_no_group and report.sees == sees for report in reports)
 
 
@@ -170,8 +170,8 @@ def _choose_group(groups: Sequence[Report]) -> FormingDecision:
     return FormingDecision(waiting=Unavailable(f"discovery leads to more than one Raft group: {where}", hint))
 
 
-def _leaderless(me: Report, reports: Collection[Report], survey: Survey) -> CoordinationError:
-    if not survey.is_complete:
+def _leaderless(me: Report, reports: Collection[Report], poll: PollResult) -> CoordinationError:
+    if not poll.is_complete:
         return Unavailable("a Raft group was found, but not its leader", f"if this lasts, run '{program()} health'")
     return succession.decide(me, reports).waiting or Unavailable(
         f"the Raft group of the replica at {min(report.address for report in reports)} has no leader",
@@ -183,14 +183,14 @@ def _digest(replicas: Iterable[str | tuple[str, bytes, float]]) -> bytes:
     return hashlib.sha256(pack(sorted(replicas))).digest()
 
 
-def _incomplete(me: Report, survey: Survey, found: Mapping[bytes, Report]) -> CoordinationError | None:
+def _incomplete(me: Report, poll: PollResult, found: Mapping[bytes, Report]) -> CoordinationError | None:
     """Return an error unless discovery lists enough replicas, including this one, and all of them respond."""
-    for address in survey.listed:
-        if address not in survey.reports:
-            return _unreachable(address, survey.errors.get(address))
+    for address in poll.listed:
+        if address not in poll.reports:
+            return _unreachable(address, poll.errors.get(address))
     if me.incarnation not in found:
         return Unavailable(
-            f"discovery does not list this replica, {me.address}, among its {len(survey.listed)} addresses",
+            f"discovery does not list this replica, {me.address}, among its {len(poll.listed)} addresses",
             "check the name and the port in discover=; on Kubernetes, set publishNotReadyAddresses on the Service",
         )
     if len(found) < me.wanted_voters:
@@ -254,44 +254,44 @@ def _current_groups(reports: Collection[Report]) -> dict[bytes, Report]:
     return {each.cluster_id: each for each in reports if each.cluster_id and each.cluster_id not in replaced}
 
 
-def group_to_join(me: Report, survey: Survey, *, has_leader: bool) -> Report | None:
+def group_to_join(me: Report, poll: PollResult, *, has_leader: bool) -> Report | None:
     """Return a replica of a group that has replaced that of ``me``, or that its static peers turn out to have."""
     own = me.cluster_id or me.wanted_id
-    for report in _current_groups(survey.reports.values()).values():
-        if succession.yields(me, report, has_leader or own in survey.led):
+    for report in _current_groups(poll.reports.values()).values():
+        if succession.yields(me, report, has_leader or own in poll.led):
             return report
         is_wanted = report.cluster_id == own if own else report.voters > 0
-        if is_wanted and report.cluster_id in survey.led and not (me.cluster_id or me.has_data):
+        if is_wanted and report.cluster_id in poll.led and not (me.cluster_id or me.has_data):
             return report
     return None
 
 
-def may_be_left_over(me: Report, survey: Survey) -> bool:
+def may_be_left_over(me: Report, poll: PollResult) -> bool:
     """Return whether only a directory without a log ties ``me`` to its group, of which there is no other sign."""
     if me.wanted_id or me.best_log is not None:
         return False
-    for other in survey.reports.values():
+    for other in poll.reports.values():
         is_related = not {me.cluster_id, *me.predecessors}.isdisjoint((other.cluster_id, *other.predecessors))
-        if is_related and _shows_group(other, survey):
+        if is_related and _shows_group(other, poll):
             return False
     return True
 
 
-def _shows_group(report: Report, survey: Survey) -> bool:
+def _shows_group(report: Report, poll: PollResult) -> bool:
     """Return whether a report shows that a group exists.
 
     A cluster id alone may be left over from a group that ended long ago.
     """
-    return report.best_log is not None or report.cluster_id in survey.led
+    return report.best_log is not None or report.cluster_id in poll.led
 
 
-def second_group(me: Report, survey: Survey) -> Report | None:
+def second_group(me: Report, poll: PollResult) -> Report | None:
     """Return a replica of another group. One that a recovery has replaced counts only if it has a leader."""
     if not me.cluster_id:
         return None
-    replaced = [cluster_id for cluster_id in me.predecessors if cluster_id not in survey.led]
-    for other in survey.reports.values():
-        if other.cluster_id not in (b"", me.cluster_id, *replaced) and _shows_group(other, survey):
+    replaced = [cluster_id for cluster_id in me.predecessors if cluster_id not in poll.led]
+    for other in poll.reports.values():
+        if other.cluster_id not in (b"", me.cluster_id, *replaced) and _shows_group(other, poll):
             return other
     return None
 
@@ -305,19 +305,19 @@ def why_spare_waits(address: str, known_voters: Sequence[str]) -> CoordinationEr
     )
 
 
-def refusal(survey: Survey) -> CoordinationError | None:
+def refusal(poll: PollResult) -> CoordinationError | None:
     """Return an error if no leader was found and a node refuses this replica, because the group may be alive there."""
-    for address, error in sorted(survey.errors.items()):
-        if isinstance(error, CoordinationError) and not survey.led:
+    for address, error in sorted(poll.errors.items()):
+        if isinstance(error, CoordinationError) and not poll.led:
             return _unreachable(address, error)
     return None
 
 
-def why_no_leader(me: Report, survey: Survey) -> CoordinationError | None:
+def why_no_leader(me: Report, poll: PollResult) -> CoordinationError | None:
     """Return why the replica has no leader, unless it only has to wait for an election."""
-    if survey.lookup_error and not survey.listed:
-        return survey.lookup_error
-    if refused := refusal(survey):
+    if poll.lookup_error and not poll.listed:
+        return poll.lookup_error
+    if refused := refusal(poll):
         return refused
     if me.wanted_id and not me.cluster_id:
         return Unavailable(

@@ -10,7 +10,7 @@ from tenure.cluster.client.link.connector import Connector
 from tenure.cluster.client.link.direct import KeptLinks, NodeAnswers, ask_nodes
 from tenure.cluster.config import ANY_HOSTS, NodeConfig
 from tenure.cluster.group import forming, succession
-from tenure.cluster.group.forming import Survey
+from tenure.cluster.group.forming import PollResult
 from tenure.cluster.net import own_name
 from tenure.cluster.net.discovery import LOOKUP_TIMEOUT_S, Discovery
 from tenure.cluster.net.tls import Credentials
@@ -29,7 +29,7 @@ RESTART_S: Final = 0.2
 SLOW_RETRIES: Final = 20
 """How often one search repeats its question to a listed replica that has responded before, and is now silent."""
 SAMPLE: Final = 3
-"""How many replicas one look asks, so that its cost does not grow with the group."""
+"""How many replicas one poll asks, so that its cost does not grow with the group."""
 RESAMPLE_S: Final = 4.0
 """Among many replicas, the sample changes by one replica at most this often, because that needs a new connection."""
 SEARCH_CONCURRENCY: Final = 3
@@ -51,12 +51,12 @@ def _knows_leader(status: NodeStatus) -> bool:
     return status.has_quorum and bool(status.leader)
 
 
-def _is_silent(address: str, survey: Survey) -> bool:
-    return isinstance(survey.errors.get(address), OSError) and not survey.is_vacant(address)
+def _is_silent(address: str, poll: PollResult) -> bool:
+    return isinstance(poll.errors.get(address), OSError) and not poll.is_vacant(address)
 
 
 class ReplicaFinder:
-    """Surveys the other replicas. In each method, ``me`` is the replica that asks.
+    """Polls the other replicas. In each method, ``me`` is the replica that asks.
 
     Attributes:
         listed: the addresses from discovery, or the peers of a static group.
@@ -137,14 +137,14 @@ class ReplicaFinder:
             return None
         return Unavailable(self._discovery.problem, f"check that {self._discovery} gives the addresses of all replicas")
 
-    async def ask(self, me: str, addresses: Iterable[str], enough: Callable[[NodeStatus], bool] = _never) -> Survey:
+    async def ask(self, me: str, addresses: Iterable[str], enough: Callable[[NodeStatus], bool] = _never) -> PollResult:
         """Wait for all answers, or only until one is ``enough``."""
-        return self._survey_of(await self._ask_nodes(me, addresses, RESPONSE_TIMEOUT_S, enough, links=self._links))
+        return self._result_of(await self._ask_nodes(me, addresses, RESPONSE_TIMEOUT_S, enough, links=self._links))
 
-    def _survey_of(self, answers: NodeAnswers) -> Survey:
+    def _result_of(self, answers: NodeAnswers) -> PollResult:
         statuses = {address: answer for address, answer in answers.items() if isinstance(answer, NodeStatus)}
         by_term = sorted(statuses.values(), key=lambda status: status.term)
-        return Survey(
+        return PollResult(
             self.listed,
             {address: status.report for address, status in statuses.items()},
             {address: answer for address, answer in answers.items() if isinstance(answer, Exception)},
@@ -156,10 +156,10 @@ class ReplicaFinder:
     async def why_unreachable(self, me: str, address: str) -> str:
         """Call the replica that advertises ``address``, and return what went wrong, or an empty string."""
         # Only a new connection shows that the other nodes can open one.
-        survey = self._survey_of(await self._ask_nodes(me, [address], RESPONSE_TIMEOUT_S))
-        if address in survey.errors:
-            return str(survey.errors[address]) or "no response"
-        found = survey.reports[address].address
+        poll = self._result_of(await self._ask_nodes(me, [address], RESPONSE_TIMEOUT_S))
+        if address in poll.errors:
+            return str(poll.errors[address]) or "no response"
+        found = poll.reports[address].address
         return "" if found == address else f"the replica {found} responds there"
 
     def _sample(self, addresses: list[str]) -> list[str]:
@@ -172,8 +172,8 @@ class ReplicaFinder:
         self._sampled = [*again, *self._env.random.sample(others, min(SAMPLE - len(again), len(others)))]
         return self._sampled
 
-    async def search(self, own: Report) -> Survey:
-        """Survey for a replica without a group. It includes the replicas that discovery no longer lists."""
+    async def search(self, own: Report) -> PollResult:
+        """Poll for a replica without a group. It includes the replicas that discovery no longer lists."""
         me = own.address
         began = self._env.clock()
         known = dict.fromkeys([*self.listed, *self._listed_before, *self._found])
@@ -183,34 +183,34 @@ class ReplicaFinder:
         else:
             await self._search_among_many(own, known, answers)
         await self._wait_for_slow(me, answers)
-        if second_groups := self._survey_of(answers).second_groups:
+        if second_groups := self._result_of(answers).second_groups:
             await self._ask_more(me, [*known, *second_groups], answers)
-        survey = self._without_strangers(answers, known)
+        poll = self._without_strangers(answers, known)
         self.back_off_s = 0.0
-        if not survey.is_complete:
+        if not poll.is_complete:
             longest_s = min(BACK_OFF_FACTOR * (self._env.clock() - began), BACK_OFF_MAX_S)
             # If all paused equally long, their handshakes would reach the new leader at once, and depose it.
             self.back_off_s = self._env.random.uniform(longest_s / 4, longest_s)
-        self._answered = list(survey.reports)
-        self._found = list(dict.fromkeys([*survey.reports, *self._found]))[:REMEMBERED_MAX]
+        self._answered = list(poll.reports)
+        self._found = list(dict.fromkeys([*poll.reports, *self._found]))[:REMEMBERED_MAX]
         # This replica may agree to addresses that it has not asked. It asks each when discovery stops listing it.
         self._listed_before = [*self.listed, *(address for address in known if address not in answers)]
-        return survey
+        return poll
 
     async def _search_among_many(self, own: Report, known: Collection[str], answers: NodeAnswers) -> None:
         """Ask a sample and those first in line, until one knows a leader. Only those first in line ask everybody."""
         me = own.address
         await self._ask_more(me, self._sample(self.listed), answers)
-        if self._survey_of(answers).led:
+        if self._result_of(answers).led:
             return
         unlisted = sorted(set(known).difference(self.listed))
         await self._ask_more(me, [*unlisted, *self._take_callers(me)], answers, _knows_leader)
-        while not (survey := self._without_strangers(answers, known)).led:
-            first = forming.first_in_line(survey, own.wanted_voters)
+        while not (poll := self._without_strangers(answers, known)).led:
+            first = forming.first_in_line(poll, own.wanted_voters)
             if any(address not in answers for address in first):
                 await self._ask_more(me, first, answers)
                 continue
-            if own.incarnation in (survey.reports[each].incarnation for each in first if each in survey.reports):
+            if own.incarnation in (poll.reports[each].incarnation for each in first if each in poll.reports):
                 await self._ask_more(me, self.listed, answers, _knows_leader)
             return
 
@@ -222,7 +222,7 @@ class ReplicaFinder:
         answers.update(new)
         # A founder restarts its node when it commits to an attempt, which must not make the others start over.
         failed = [address for address in self._answered if isinstance(new.get(address), OSError)]
-        if failed and not self._survey_of(answers).led:
+        if failed and not self._result_of(answers).led:
             await sleep(self._env, RESTART_S)
             answers.update(await self._ask_a_few_at_a_time(me, failed, enough))
 
@@ -232,17 +232,17 @@ class ReplicaFinder:
         An answer from an earlier search will not do, because that replica may have changed sides since.
         """
         for _ in range(SLOW_RETRIES):
-            survey = self._survey_of(answers)
-            slow = [address for address in self.listed if _is_silent(address, survey)]
+            poll = self._result_of(answers)
+            slow = [address for address in self.listed if _is_silent(address, poll)]
             if set(slow).isdisjoint(self._found):
                 # An address that has never responded may have no replica at all.
                 return
-            has_found_group = any(report.cluster_id or report.has_data for report in survey.reports.values())
-            if has_found_group or not survey.is_complete or await self._has_list_changed():
+            has_found_group = any(report.cluster_id or report.has_data for report in poll.reports.values())
+            if has_found_group or not poll.is_complete or await self._has_list_changed():
                 return
             await sleep(self._env, RESTART_S)
             # The sample shows whether the others have formed the group in the meantime.
-            new = await self._ask_a_few_at_a_time(me, [*slow, *self._sample(list(survey.reports))], _knows_leader)
+            new = await self._ask_a_few_at_a_time(me, [*slow, *self._sample(list(poll.reports))], _knows_leader)
             for address, answer in new.items():
                 if address in slow or isinstance(answer, NodeStatus):
                     answers[address] = answer
@@ -259,14 +259,14 @@ class ReplicaFinder:
     ) -> NodeAnswers:
         return await self._ask_nodes(me, addresses, RESPONSE_TIMEOUT_S, enough, SEARCH_CONCURRENCY, self._links)
 
-    def _without_strangers(self, answers: NodeAnswers, known: Collection[str]) -> Survey:
-        """Return the survey without replicas that have no group and that discovery has never listed."""
-        survey = self._survey_of(answers)
-        reports = {address: each for address, each in survey.reports.items() if address in known or each.cluster_id}
-        return survey._replace(reports=reports)
+    def _without_strangers(self, answers: NodeAnswers, known: Collection[str]) -> PollResult:
+        """Return the result without replicas that have no group and that discovery has never listed."""
+        poll = self._result_of(answers)
+        reports = {address: each for address, each in poll.reports.items() if address in known or each.cluster_id}
+        return poll._replace(reports=reports)
 
-    async def look(self, own: Report, more: Collection[str], *, has_leader: bool) -> Survey:
-        """Survey for a replica that has a group: a sample, and the addresses in ``more``.
+    async def poll(self, own: Report, more: Collection[str], *, has_leader: bool) -> PollResult:
+        """Poll for a replica that has a group: a sample, and the addresses in ``more``.
 
         It ends as soon as it finds a group that has replaced its own, before the old voters can elect a leader.
         """

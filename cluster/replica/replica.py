@@ -1,6 +1,6 @@
 """The lifecycle of one replica: a data directory, and the node that runs on it.
 
-``Replica._run`` calls one method for each ``ReplicaPhase``. That method surveys the other replicas, and carries out
+``Replica._run`` calls one method for each ``ReplicaPhase``. That method polls the other replicas, and carries out
 what the package ``group`` decides. ``Replica.follow`` acts on the leader's replies. Each change is saved first, and
 then restarts the node if that needs other settings.
 """
@@ -15,7 +15,7 @@ from typing import Any, Final
 from tenure.cluster.client.link.connector import TcpConnector
 from tenure.cluster.config import NodeConfig
 from tenure.cluster.group import forming
-from tenure.cluster.group.forming import FormingDecision, Survey
+from tenure.cluster.group.forming import FormingDecision, PollResult
 from tenure.cluster.group.messages import GroupView, Offer
 from tenure.cluster.net.metrics_page import MetricsPage
 from tenure.cluster.net.tls import Credentials
@@ -45,14 +45,14 @@ FORM_AFTER_S: Final = 2.0
 """How long there must be no sign of a group before the replica acts on that."""
 ABANDON_AFTER_S: Final = 5.0
 """How long a founder keeps to its attempt after the conditions for it have ended."""
-LOOK_S: Final = 0.5
-LOOK_AGAIN_S: Final = 5.0
-"""The interval between two looks at other replicas while the leader responds."""
-LEADER_LOOK_S: Final = 1.0
+POLL_S: Final = 0.5
+POLL_AGAIN_S: Final = 5.0
+"""The interval between two polls of other replicas while the leader responds."""
+LEADER_POLL_S: Final = 1.0
 """The same for the leader. It is shorter than ``FORM_AFTER_S``, so that new replicas hear from it before they form."""
-ANSWERS_PER_LOOK: Final = 16
+ANSWERS_PER_POLL: Final = 16
 RECOVERY_PAUSE_MAX_S: Final = 2.0
-"""A replica that asks all the others skips one look for each ``ANSWERS_PER_LOOK`` of them, but no longer than this."""
+"""A replica that asks all the others skips one poll for each ``ANSWERS_PER_POLL`` of them, but no longer than this."""
 READY_POLL_S: Final = 0.02
 REPORT_MISTAKE_S: Final = 5.0
 """A wrong secret or setting is logged as a warning once it has lasted this long."""
@@ -100,7 +100,7 @@ class Replica(NodeOwner):
         self._metrics_page = MetricsPage(env, self._metrics, lambda: processes.state.rollout_ready)
 
         # A process that takes over a running replica need not look for a recovery before its first election.
-        self._has_looked = processes.state.ready
+        self._has_polled = processes.state.ready
         self._sees = b""
         self._found_no_group = False
         self._group_down_since = processes.state.observations.group_down_since
@@ -179,15 +179,15 @@ class Replica(NodeOwner):
             observations = node.observations()._replace(group_down_since=self._group_down_since, warn_at=self._warn_at)
             if observations != self.processes.state.observations:
                 self.processes.publish(observations=observations)
-            await sleep(self.env, LOOK_S)
+            await sleep(self.env, POLL_S)
 
-    # The phases. Each of these methods takes one look at the other replicas.
+    # The phases. Each of these methods polls the other replicas once.
 
     async def _run(self) -> None:
-        looked_at = -inf
+        polled_at = -inf
         while True:
-            await self._wait_for_next_look(looked_at)
-            looked_at = self.env.clock()
+            await self._wait_for_next_poll(polled_at)
+            polled_at = self.env.clock()
             await self._discover()
             match self.directory.phase:
                 case ReplicaPhase.SEARCHING:
@@ -203,7 +203,7 @@ class Replica(NodeOwner):
                 case ReplicaPhase.STATIC:
                     await self._watch()
             self._allow_elections()
-            await sleep(self.env, LOOK_S)
+            await sleep(self.env, POLL_S)
 
     async def _search(self) -> None:
         """Join a group, or begin to form one once that has been the decision for a while."""
@@ -235,14 +235,14 @@ class Replica(NodeOwner):
 
         A spare that starts beside another group, and finds no sign of its own, starts over as a new replica.
         """
-        survey = await self._survey()
-        if self._has_used_group() or not forming.may_be_left_over(self.report(), survey):
-            self._act_on(survey)
-        elif survey.led:
+        poll = await self._poll()
+        if self._has_used_group() or not forming.may_be_left_over(self.report(), poll):
+            self._act_on(poll)
+        elif poll.led:
             logger.info("replica.forgot_group node=%s cluster_id=%s", self.address, self.meta.cluster_id.hex())
             self.become_spare(cluster_id=b"", predecessors=(), inherited=(), voters=0)
         else:
-            self._wait(self._why_no_leader(survey))
+            self._wait(self._why_no_leader(poll))
 
     async def _watch_as_voter(self) -> None:
         """Watch the group, and take part in a recovery if it has lost its leader."""
@@ -258,22 +258,22 @@ class Replica(NodeOwner):
         else:
             await self._watch()
 
-    # Between two looks.
+    # Between two polls.
 
-    async def _wait_for_next_look(self, looked_at: float) -> None:
+    async def _wait_for_next_poll(self, polled_at: float) -> None:
         while True:
             await self.running()
             self._notice_resize()
-            if self._is_time_to_look(await self.running(), self.env.clock() - looked_at):
+            if self._is_time_to_poll(await self.running(), self.env.clock() - polled_at):
                 return
-            await sleep(self.env, LOOK_S)
+            await sleep(self.env, POLL_S)
 
-    def _is_time_to_look(self, node: Node, since_last_s: float) -> bool:
-        # Surveys would only slow an ordinary election down.
-        if self._contact.is_recent and since_last_s < (LEADER_LOOK_S if node.raft.is_leader else LOOK_AGAIN_S):
+    def _is_time_to_poll(self, node: Node, since_last_s: float) -> bool:
+        # Polls would only slow an ordinary election down.
+        if self._contact.is_recent and since_last_s < (LEADER_POLL_S if node.raft.is_leader else POLL_AGAIN_S):
             return False
         if self.directory.phase is ReplicaPhase.STATIC:
-            return self._static.needs_survey(node, since_last_s)
+            return self._static.needs_poll(node, since_last_s)
         return True
 
     async def _discover(self) -> None:
@@ -291,7 +291,7 @@ class Replica(NodeOwner):
             self.tls.own_host = self.directory.address.host
 
     def _allow_elections(self) -> None:
-        self._has_looked = True
+        self._has_polled = True
         if self.node is not None:
             self.node.raft.allow_elections()
 
@@ -308,19 +308,19 @@ class Replica(NodeOwner):
 
     async def _join_or_decide(self) -> FormingDecision | None:
         """Join a group if one has formed, and return None. Otherwise return the decision about forming one."""
-        survey = await self._finder.search(self.report())
+        poll = await self._finder.search(self.report())
         if not await self._is_still_searching():
             return None
         me = self.report()
-        decision = forming.decide(me, survey)
-        has_nothing_to_protect = forming.has_nothing_to_protect(me, survey)
-        self._found_no_group = has_nothing_to_protect and survey.is_complete
+        decision = forming.decide(me, poll)
+        has_nothing_to_protect = forming.has_nothing_to_protect(me, poll)
+        self._found_no_group = has_nothing_to_protect and poll.is_complete
         if self._no_group.lasts(has_nothing_to_protect, FORM_AFTER_S):
             self._let_rollout_continue()
         if decision.adopt is not None:
             # Founders that cannot see this group must not rely on this replica's earlier agreement.
             self._sees = b""
-            await self._apply(decision.adopt, survey.led[decision.adopt.cluster_id])
+            await self._apply(decision.adopt, poll.led[decision.adopt.cluster_id])
             return None
         self._wait(decision.waiting)
         if decision.formed:
@@ -363,54 +363,54 @@ class Replica(NodeOwner):
 
     async def _watch(self) -> None:
         """Ask a few replicas."""
-        self._act_on(await self._survey())
+        self._act_on(await self._poll())
 
-    def _act_on(self, survey: Survey) -> None:
-        if self._change_group(survey):
+    def _act_on(self, poll: PollResult) -> None:
+        if self._change_group(poll):
             return
-        self._learn_from(survey)
+        self._learn_from(poll)
         if self.view is None:
-            self._wait(self._why_no_leader(survey))
+            self._wait(self._why_no_leader(poll))
 
     async def _watch_for_recovery(self) -> None:
         """Ask all replicas, and take part in a recovery if the voters have returned at other addresses."""
-        survey = await self._survey([*self._finder.listed, *self._survivor.addresses()])
-        if self._change_group(survey):
+        poll = await self._poll([*self._finder.listed, *self._survivor.addresses()])
+        if self._change_group(poll):
             return
-        self._learn_from(survey)
+        self._learn_from(poll)
         if self.view is None:
-            otherwise = self._why_no_leader(survey)
-            recovering = await self._survivor.advance(survey)
-            self._wait(forming.refusal(survey) or recovering or otherwise)
+            otherwise = self._why_no_leader(poll)
+            recovering = await self._survivor.advance(poll)
+            self._wait(forming.refusal(poll) or recovering or otherwise)
             # Asking many replicas all the time would take the CPU time that an election needs.
-            await sleep(self.env, min(LOOK_S * (len(survey.reports) // ANSWERS_PER_LOOK), RECOVERY_PAUSE_MAX_S))
+            await sleep(self.env, min(POLL_S * (len(poll.reports) // ANSWERS_PER_POLL), RECOVERY_PAUSE_MAX_S))
 
-    async def _survey(self, more: Sequence[str] = ()) -> Survey:
-        survey = await self._finder.look(self.report(), more, has_leader=self.view is not None)
+    async def _poll(self, more: Sequence[str] = ()) -> PollResult:
+        poll = await self._finder.poll(self.report(), more, has_leader=self.view is not None)
         await self.running()
-        is_down = self.view is None and not survey.leader_for(self.meta.cluster_id) and forming.refusal(survey) is None
+        is_down = self.view is None and not poll.leader_for(self.meta.cluster_id) and forming.refusal(poll) is None
         self._group_down_since = min(self._group_down_since, self.env.clock()) if is_down else inf
-        return survey
+        return poll
 
-    def _change_group(self, survey: Survey) -> bool:
+    def _change_group(self, poll: PollResult) -> bool:
         """Join a group that has replaced this replica's own, and return whether there is one."""
-        group = forming.group_to_join(self.report(), survey, has_leader=self.view is not None)
+        group = forming.group_to_join(self.report(), poll, has_leader=self.view is not None)
         if group is not None:
-            self._adopt(group, survey.led.get(group.cluster_id, ""))
+            self._adopt(group, poll.led.get(group.cluster_id, ""))
         return group is not None
 
-    def _learn_from(self, survey: Survey) -> None:
+    def _learn_from(self, poll: PollResult) -> None:
         me = self.report()
-        if other := forming.second_group(me, survey):
+        if other := forming.second_group(me, poll):
             self._finder.note_second_group(me, other)
-        for other in survey.reports.values():
+        for other in poll.reports.values():
             if me.cluster_id and other.cluster_id == me.cluster_id:
                 self._become_managed(other.voters)
-        self._contact.suggest(survey.leader_for(me.cluster_id))
+        self._contact.suggest(poll.leader_for(me.cluster_id))
 
-    def _why_no_leader(self, survey: Survey) -> CoordinationError | None:
-        refusal = self._contact.refusal if survey.leader_for(self.meta.cluster_id) else None
-        return self.directory.mismatch() or refusal or forming.why_no_leader(self.report(), survey)
+    def _why_no_leader(self, poll: PollResult) -> CoordinationError | None:
+        refusal = self._contact.refusal if poll.leader_for(self.meta.cluster_id) else None
+        return self.directory.mismatch() or refusal or forming.why_no_leader(self.report(), poll)
 
     def _wait(self, why: CoordinationError | None) -> None:
         """Record why the replica is waiting, and warn if the wait lasts, even if its details keep changing."""
@@ -446,10 +446,10 @@ class Replica(NodeOwner):
             # Its own node takes part in the election.
             return ""
         members = [address for address in self._known_members() if address != self.address]
-        survey = await self._finder.ask(
+        poll = await self._finder.ask(
             self.address, members, lambda status: status.has_quorum and status.report.cluster_id == self.meta.cluster_id
         )
-        return (await self.running()).leader() or survey.leader_for(self.meta.cluster_id)
+        return (await self.running()).leader() or poll.leader_for(self.meta.cluster_id)
 
     def _known_members(self) -> list[str]:
         """Return the members according to the leader's last reply, however old, and this node's own log."""
@@ -522,7 +522,7 @@ class Replica(NodeOwner):
             if unusable := self._certificate_problem():
                 self._wait(unusable)
                 self.processes.publish(problem=unusable)
-                await sleep(self.env, LOOK_S)
+                await sleep(self.env, POLL_S)
                 continue
             problem = self.problem()
             if problem is None:
@@ -533,7 +533,7 @@ class Replica(NodeOwner):
                 self.processes.publish(ready=True, problem=None)
             elif str(problem) != str(self.processes.state.problem):
                 self.processes.publish(problem=problem)
-            await self._news.sleep(LOOK_S if self.directory.is_managed else READY_POLL_S)
+            await self._news.sleep(POLL_S if self.directory.is_managed else READY_POLL_S)
 
     def _let_rollout_continue(self) -> None:
         if self._certificate_problem() is None:
@@ -646,7 +646,7 @@ class Replica(NodeOwner):
         node = self.node = self._last_node = await Node.start(
             self.env, config, storage, self._node_failed, self.tls, self
         )
-        if self.directory.phase is ReplicaPhase.VOTER and not self._has_looked:
+        if self.directory.phase is ReplicaPhase.VOTER and not self._has_polled:
             # The group may have been recovered without this voter, which must not revive the old one.
             node.raft.hold_elections()
         node.watch_disk()

@@ -11,7 +11,7 @@ from tenure.cluster.replica.node import Node
 
 
 class StaticGroup:
-    """Raft runs such a group by itself. A member sends no offers, and surveys the others only if something is wrong."""
+    """Raft runs such a group by itself. A member sends no offers, and polls the others only if something is wrong."""
 
     def __init__(self, env: Env, directory: DataDirectory, connector: Connector) -> None:
         self._env = env
@@ -26,7 +26,7 @@ class StaticGroup:
         """
         return not self._directory.meta.joined
 
-    def needs_survey(self, node: Node, since_last_s: float) -> bool:
+    def needs_poll(self, node: Node, since_last_s: float) -> bool:
         refused = bool(node.net.refusals())
         leaderless = node.raft.leader is None
         if self._directory.meta.joined:

@@ -15,7 +15,7 @@ from typing import Any, Final, Protocol, TypeVar
 from tenure.cluster._table import LeaseTable
 from tenure.cluster.config import NodeConfig
 from tenure.cluster.group import succession
-from tenure.cluster.group.forming import Survey
+from tenure.cluster.group.forming import PollResult
 from tenure.cluster.platform.ports import Connection, Env
 from tenure.cluster.platform.wakeup import Unchanged, completed
 from tenure.cluster.protocol.codes import Op, Status
@@ -38,7 +38,7 @@ logger = logs.Logger(__name__)
 T = TypeVar("T")
 
 LEAVE_AFTER_S: Final = 2.0
-"""How long the conditions for leaving must hold. A single survey can mislead, because its answers differ in age."""
+"""How long the conditions for leaving must hold. A single poll can mislead, because its answers differ in age."""
 
 
 class SurvivingReplica(Protocol):
@@ -98,18 +98,18 @@ class Survivor:
         """Return where to ask besides the addresses that discovery lists, which may be only some of the replicas."""
         return [*self._found_at, *dict(self._owner.report().members)]
 
-    async def advance(self, survey: Survey) -> CoordinationError | None:
+    async def advance(self, poll: PollResult) -> CoordinationError | None:
         """Take the next step of a managed replica that has no leader, and return why it must wait, if that is known.
 
         The node may be restarting afterwards.
         """
         owner = self._owner
-        self._found_at = list(survey.reports)
+        self._found_at = list(poll.reports)
         async with self._busy:
             me = owner.report()
-            others = list(survey.reports.values())
+            others = list(poll.reports.values())
             group = [me, *succession.holders_of(me, others)]
-            led = any(each.cluster_id in survey.led for each in group)
+            led = any(each.cluster_id in poll.led for each in group)
             usable = self._directory.is_placed and self._directory.mismatch() is None
             step = succession.SuccessionStep()
             if usable and not led and owner.node is not None and not _has_quorum(owner.node):

@@ -173,7 +173,7 @@ class ClientConnections:
         on_frame: called with each frame that the fast path does not handle.
         on_gone: called once for each connection that closes.
         owns_session: see ``ServerContext``.
-        from_replicas: how many of the connections carry the surveys and offers of replicas.
+        from_replicas: how many of the connections carry the polls and offers of replicas.
     """
 
     on_frame: Callable[[ClientConnection, bytes], None]

@@ -40,7 +40,7 @@ class ServerContext(ABC):
         handlers: additional request handlers by operation code, with which a replica manages its group.
         redirect: on a node that does not vote, the leader to which clients are sent.
         add_details: fills in the fields of STATUS that only operators and the health check need.
-        on_survey: called with the address of each replica that asks for the status.
+        on_poll: called with the address of each replica that asks for the status.
     """
 
     log: ReplicatedLog
@@ -57,7 +57,7 @@ class ServerContext(ABC):
         self.handlers: Handlers = {}
         self.redirect = ""
         self.add_details: Callable[[NodeStatus], NodeStatus] = lambda status: status
-        self.on_survey: Callable[[str], None] = lambda address: None
+        self.on_poll: Callable[[str], None] = lambda address: None
 
     @abstractmethod
     def status(self) -> NodeStatus:

@@ -116,7 +116,7 @@ class RequestHandler(RequestHandlerFields):
             # The details grow with the group, so they are not sent to the spares, which all ask during an election.
             status = context.status()
             if client.connection.hello.role == "replica":
-                context.on_survey(client.connection.hello.node_id)
+                context.on_poll(client.connection.hello.node_id)
             else:
                 status = context.add_details(status)
             return replies.encode(Status.OK, to_map(status))

@@ -124,7 +124,7 @@ def connections() -> Samples:
 
 
 def group() -> Samples:
-    yield "digest of a survey", [forming._digest(["b:1", "a:1"]), forming._digest([("a:1", ID, 1.5)])]
+    yield "digest of a poll", [forming._digest(["b:1", "a:1"]), forming._digest([("a:1", ID, 1.5)])]
     yield "states of a member", [members.JOINING, members.LEAVING, members.GUEST]
     yield "prefix of a closing node", codes.CLOSING_NODE_PREFIX
     yield "record of restores", restores._put((Loss(1.5, 2.5, 3),), 4, ID).replace(b" ", b"")

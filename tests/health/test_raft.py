@@ -132,7 +132,7 @@ def test_the_command_reports_a_group_that_it_cannot_reach(tmp_path: Path) -> Non
 def test_a_second_group_is_reported_until_it_stops(
     fleet: Fleet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(replica, "LOOK_AGAIN_S", 0.25)
+    monkeypatch.setattr(replica, "POLL_AGAIN_S", 0.25)
     other = Fleet(tmp_path / "other")
     try:
         own, strangers = other.pool.map(Fleet.form, (fleet, other))

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tenure.cluster.group.forming import FormingDecision, Survey, decide, has_nothing_to_protect
+from tenure.cluster.group.forming import FormingDecision, PollResult, decide, has_nothing_to_protect
 from tenure.cluster.protocol.status import Report
 from tenure.runtime.errors import AuthenticationError
 
@@ -27,8 +27,8 @@ def decision(
         }
 
     me = Report("a", b"a", wanted_voters=3)
-    sees = decide(me, Survey(listed, reports(b""), {})).sees
-    return decide(me, Survey(listed, reports(sees), {}, dict.fromkeys(led, "leader")))
+    sees = decide(me, PollResult(listed, reports(b""), {})).sees
+    return decide(me, PollResult(listed, reports(sees), {}, dict.fromkeys(led, "leader")))
 
 
 def test_oldest_replicas_in_different_zones_are_the_founders() -> None:
@@ -105,7 +105,7 @@ def test_there_is_nothing_to_protect_only_if_no_address_can_hide_a_group(
     me = Report("a", b"a")
     reports = {"b": other} if isinstance(other, Report) else {}
     errors = {} if isinstance(other, Report) else {"b": other}
-    survey = Survey("ab", {"a": me, **reports}, errors)
-    assert has_nothing_to_protect(me, survey) == expected
-    assert not has_nothing_to_protect(me._replace(wanted_id=OLD), survey)
-    assert not has_nothing_to_protect(me, Survey("b", reports, errors))
+    poll = PollResult("ab", {"a": me, **reports}, errors)
+    assert has_nothing_to_protect(me, poll) == expected
+    assert not has_nothing_to_protect(me._replace(wanted_id=OLD), poll)
+    assert not has_nothing_to_protect(me, PollResult("b", reports, errors))

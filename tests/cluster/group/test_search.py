@@ -18,7 +18,7 @@ pytestmark = pytest.mark.shows("N36")
 ADDRESSES = [f"replica-{number}:7400" for number in range(ASK_ALL_UP_TO)]
 
 
-async def survey(seed: int, *, searching: bool) -> tuple[list[str], int]:
+async def poll(seed: int, *, searching: bool) -> tuple[list[str], int]:
     """Return the addresses in the order of the calls, and the highest number of simultaneous calls."""
     called: list[str] = []
     running = highest = 0
@@ -44,16 +44,16 @@ async def survey(seed: int, *, searching: bool) -> tuple[list[str], int]:
 
 
 def test_search_asks_a_few_at_a_time() -> None:
-    called, highest = asyncio.run(survey(1, searching=True))
+    called, highest = asyncio.run(poll(1, searching=True))
     assert (len(called), highest) == (len(ADDRESSES), SEARCH_CONCURRENCY)
 
 
 def test_replicas_search_in_different_orders() -> None:
-    first, _ = asyncio.run(survey(1, searching=True))
-    second, _ = asyncio.run(survey(2, searching=True))
+    first, _ = asyncio.run(poll(1, searching=True))
+    second, _ = asyncio.run(poll(2, searching=True))
     assert first != second
 
 
-def test_other_surveys_do_not_queue_behind_dead_addresses() -> None:
-    _, highest = asyncio.run(survey(1, searching=False))
+def test_other_polls_do_not_queue_behind_dead_addresses() -> None:
+    _, highest = asyncio.run(poll(1, searching=False))
     assert highest == len(ADDRESSES)

@@ -65,8 +65,8 @@ def next_states(decide: Decide, logs: Logs, state: State, *, stale: bool) -> Ite
         me = reports[index][-1]
         others = reports[:index] + reports[index + 1 :]
         visible: list[list[Report | None]] = [[None, *each] if stale else [each[-1]] for each in others]
-        for survey in itertools.product(*visible):
-            step = decide(me, [each for each in survey if each is not None])
+        for answers in itertools.product(*visible):
+            step = decide(me, [each for each in answers if each is not None])
             if step.action == "wait":
                 continue
             new = {"leave": LEFT, "name": step.successor, "found": me.candidacy}[step.action]

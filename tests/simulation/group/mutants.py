@@ -77,13 +77,13 @@ def _mutant(patch: Patch, profile: str | Sequence, expected: str, seed: int = 0)
 # Forming.
 
 
-def _count_addresses(me: Any, survey: Any, found: Any) -> tuple[Any, ...]:
-    by_address = {address: report._replace(address=address) for address, report in survey.reports.items()}
-    return me, survey, {me.incarnation if key == me.address else key: each for key, each in by_address.items()}
+def _count_addresses(me: Any, poll: Any, found: Any) -> tuple[Any, ...]:
+    by_address = {address: report._replace(address=address) for address, report in poll.reports.items()}
+    return me, poll, {me.incarnation if key == me.address else key: each for key, each in by_address.items()}
 
 
-def _skip_silent(me: Any, survey: Any) -> tuple[Any, ...]:
-    return me, survey._replace(listed=[address for address in survey.listed if address in survey.reports])
+def _skip_silent(me: Any, poll: Any) -> tuple[Any, ...]:
+    return me, poll._replace(listed=[address for address in poll.listed if address in poll.reports])
 
 
 def _forget_group(_: None, directory: DataDirectory, state: object) -> None:
@@ -100,8 +100,8 @@ def _ignore_cluster_id(own: Replica, env: object, config: Any, *rest: Any) -> tu
     return own, env, replace(config, cluster_id=b""), *rest
 
 
-def _only_listed(me: Any, survey: Any) -> tuple[Any, ...]:
-    return me, survey._replace(reports={key: each for key, each in survey.reports.items() if key in survey.listed})
+def _only_listed(me: Any, poll: Any) -> tuple[Any, ...]:
+    return me, poll._replace(reports={key: each for key, each in poll.reports.items() if key in poll.listed})
 
 
 async def _accepted(*_: object) -> None:
@@ -110,8 +110,8 @@ async def _accepted(*_: object) -> None:
 
 @contextmanager
 def _leaderless_groups_adopted() -> Iterator[None]:
-    def all_led(survey: Any) -> Any:
-        return survey._replace(led={each.cluster_id: each.address for each in survey.reports.values()})
+    def all_led(poll: Any) -> Any:
+        return poll._replace(led={each.cluster_id: each.address for each in poll.reports.values()})
 
     async def search(own: finder.ReplicaFinder, me: Any) -> Any:
         return all_led(await original(own, me))
@@ -164,8 +164,8 @@ FORMING = {
     "cluster_id does not prevent forming": _mutant(
         _arguments(Replica, "__init__", _ignore_cluster_id), starts.disjoint_with_cluster_id, SECOND_GROUP
     ),
-    "replicas stop looking": _mutant(
-        lambda: mock.patch.multiple(lifecycle, LOOK_AGAIN_S=1e6, LEADER_LOOK_S=1e6),
+    "replicas stop polling": _mutant(
+        lambda: mock.patch.multiple(lifecycle, POLL_AGAIN_S=1e6, LEADER_POLL_S=1e6),
         starts.disjoint,
         LIVENESS + "each group reports the other",
     ),
@@ -358,8 +358,8 @@ LEAVING = {
 
 
 def _protection(change: Callable[[Any, Any], Any]) -> Patch:
-    """Change the survey from which a replica concludes that there is nothing to protect."""
-    return _arguments(forming, "has_nothing_to_protect", lambda me, survey: (me, change(me, survey)))
+    """Change the poll from which a replica concludes that there is nothing to protect."""
+    return _arguments(forming, "has_nothing_to_protect", lambda me, poll: (me, change(me, poll)))
 
 
 def _follow_problem(_: None, replica: Replica, why: object) -> None:
@@ -376,15 +376,15 @@ READINESS = {
         LIVENESS + "it is ready",
     ),
     "a timeout counts as a refusal": _mutant(
-        _always(forming.Survey, "is_vacant", True), sequences.silent_address_may_hide_a_group, TOO_EARLY
+        _always(forming.PollResult, "is_vacant", True), sequences.silent_address_may_hide_a_group, TOO_EARLY
     ),
     "an unlisted replica is ready": _mutant(
-        _protection(lambda me, survey: survey._replace(reports={me.address: me})),
+        _protection(lambda me, poll: poll._replace(reports={me.address: me})),
         sequences.unlisted_replica_is_not_ready,
         TOO_EARLY,
     ),
     "a group without a leader is not protected": _mutant(
-        _protection(lambda me, survey: survey._replace(listed=[me.address], reports={me.address: me})),
+        _protection(lambda me, poll: poll._replace(listed=[me.address], reports={me.address: me})),
         sequences.group_without_a_leader,
         TOO_EARLY,
     ),
@@ -426,7 +426,7 @@ def _only_the_source(own: Any, survivors: recover.Survivors, *rest: Any) -> tupl
 
 
 RECOVERY = {
-    "old voters elect a leader before they look": _mutant(
+    "old voters elect a leader before they poll": _mutant(
         _always(RaftNode, "hold_elections", None),
         mistakes.old_voters_return_while_discovery_is_slow,
         POLICY + "beside its successor",

@@ -9,7 +9,7 @@ from unittest.mock import patch
 import pytest
 
 from tenure.cluster.client.link.direct import KeptLinks
-from tenure.cluster.group.forming import ASK_ALL_UP_TO, Survey, first_in_line
+from tenure.cluster.group.forming import ASK_ALL_UP_TO, PollResult, first_in_line
 from tenure.cluster.net import NodeNetwork
 from tenure.cluster.replica import finder
 from tests.simulation.group.costs import (
@@ -89,7 +89,7 @@ def while_founders_hang() -> tuple[int, list[float]]:
 
     async def wait_for_founders(world: World) -> list[float]:
         machines = [world.add(start=False) for _ in range(ASK_ALL_UP_TO + 1)]
-        founders = first_in_line(Survey([each.address for each in machines], {}, {}), world.config.voters)
+        founders = first_in_line(PollResult([each.address for each in machines], {}, {}), world.config.voters)
         for machine in machines:
             if machine.address in founders:
                 world.network.absent.add(machine.host.name)
