@@ -59,7 +59,7 @@ class SurvivingData:
     covered: int
 
 
-def survey(env: Env, disk: Disk, directory: str, node_id: str) -> SurvivingData:
+def read_surviving_data(env: Env, disk: Disk, directory: str, node_id: str) -> SurvivingData:
     """Read the data directory of a stopped node, without modifying it.
 
     Raises:
@@ -71,7 +71,7 @@ def survey(env: Env, disk: Disk, directory: str, node_id: str) -> SurvivingData:
 
 
 def survivor_of(env: Env, node_data: StoppedNodeData, directory: str, node_id: str) -> SurvivingData:
-    """Apply a node's whole log to its snapshot. Raises the same errors as ``survey``."""
+    """Apply a node's whole log to its snapshot. Raises the same errors as ``read_surviving_data``."""
     table, members, covered = _initial_state(node_data, directory)
     last = covered
     last_term = node_data.snapshot[1] if node_data.snapshot else 0

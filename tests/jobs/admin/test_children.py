@@ -212,7 +212,7 @@ def test_children_of_an_attempt_that_crashed_are_counted(tenure_fake: FakeCoordi
 def test_counts_say_when_they_are_not_exact(
     tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch, read_max: int, complete: bool
 ) -> None:
-    monkeypatch.setattr(search, "SURVEY_MAX", read_max)
+    monkeypatch.setattr(search, "COUNT_MAX", read_max)
     parent_of(tenure_fake, tenure.job(tenure_fake, "mail")(print), lambda run: list("xyz")).run("a")
     (found,) = children(tenure_fake)
     assert (found.complete, "There may be more" in "".join(found.notes())) == (complete, not complete)

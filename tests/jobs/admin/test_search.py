@@ -118,16 +118,18 @@ def test_open_runs_are_found_among_too_many_with_the_prefix(
     assert ids(fake, prefix="tue", state="failed") == ["tue:2", "tue:3", "tue:4"]
 
 
-def survey(coordinator: tenure.Coordinator, prefix: str, after: str | None = None) -> search.CountedRuns:
-    return without_loop(search.survey(JobStorage(coordinator), "job", search.RunQuery(prefix), 1000, after, str))
+def find_and_count(coordinator: tenure.Coordinator, prefix: str, after: str | None = None) -> search.CountedRuns:
+    return without_loop(
+        search.find_and_count(JobStorage(coordinator), "job", search.RunQuery(prefix), 1000, after, str)
+    )
 
 
 @pytest.mark.shows("L13")
-def test_survey_lists_and_counts_more_runs_than_a_search_reads(tenure_local: tenure.Coordinator) -> None:
+def test_counting_covers_more_runs_than_a_search_reads(tenure_local: tenure.Coordinator) -> None:
     wanted = [f"mon:{number:04}" for number in range(search.SCAN_MAX + 100)]
     tenure.job(tenure_local, "job")(print).submit_many((id,) for id in ["mo", *wanted, "tue:1"])
-    first = survey(tenure_local, "mon")
-    second = survey(tenure_local, "mon", first.page.next)
+    first = find_and_count(tenure_local, "mon")
+    second = find_and_count(tenure_local, "mon", first.page.next)
     assert first.counts == second.counts == {"ready": len(wanted)}
     assert ([run.id for run in first.page.runs + second.page.runs], second.page.next) == (wanted, None)
 
@@ -145,10 +147,10 @@ def test_long_ids_are_matched_exactly_or_reported_as_uncertain(
         job.run(start + "d" * 200, 0)
         job.run(start + "f" * 200, 13)
         job.submit(start + "r", 0)
-    assert survey(tenure_fake, prefix)[1:3] == ({"done": 1, "failed": 1, "ready": 1}, 0)
+    assert find_and_count(tenure_fake, prefix)[1:3] == ({"done": 1, "failed": 1, "ready": 1}, 0)
     monkeypatch.setattr(sweep, "DETAILS_KEPT", 0)
     sweep_now(job)
-    assert survey(tenure_fake, prefix)[1:3] == ({"done": uncertain or 1, "failed": 1, "ready": 1}, uncertain)
+    assert find_and_count(tenure_fake, prefix)[1:3] == ({"done": uncertain or 1, "failed": 1, "ready": 1}, uncertain)
     found = without_loop(search.open_with_prefix(JobStorage(tenure_fake), "job", prefix, str))
     assert [run.id for run in found] == [prefix + "f" * 200, prefix + "r"]
 

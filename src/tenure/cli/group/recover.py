@@ -123,7 +123,7 @@ def _recover_stopped_node(args: argparse.Namespace) -> int:
         # Keep the directory locked throughout, so that no node can start and write to it.
         disk = open_disk(env, directory)
         try:
-            survivor = directories.survey(env, disk, directory, me)
+            survivor = directories.read_surviving_data(env, disk, directory, me)
             state = new_group_state(survivor.backup, members, round(args.longest_lease * 1000))
             if args.yes:
                 _save(args, survivor)

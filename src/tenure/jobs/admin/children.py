@@ -44,7 +44,7 @@ class Children:
         """Return a sentence about each thing that the counts leave out."""
         notes = []
         if not self.complete:
-            notes.append(f"There may be more, because only {search.SURVEY_MAX:,} runs of {self.job} were read.")
+            notes.append(f"There may be more, because only {search.COUNT_MAX:,} runs of {self.job} were read.")
         if self.existing:
             notes.append(
                 f"Nothing was submitted for {plural(self.existing, 'id')} that an earlier run had used. "
@@ -63,20 +63,20 @@ async def read_children(storage: JobStorage, parent: StoredRun) -> list[Children
 async def _count(storage: JobStorage, parent: StoredRun, job: str, submitted: Submitted) -> Children:
     # A parent that has not completed may have got further in its list than its record says.
     prefix = submitted.prefix if parent.state == "done" else ""
-    survey = await _survey(storage, parent, job, prefix)
-    if not prefix and survey.shared_prefix and survey.page.complete:
+    counted = await _find_and_count(storage, parent, job, prefix)
+    if not prefix and counted.shared_prefix and counted.page.complete:
         # The record has no prefix for an unfinished parent, or after a second attempt, so use that of the children.
-        prefix = survey.shared_prefix
-        survey = await _survey(storage, parent, job, prefix)
-    found = survey.counts
+        prefix = counted.shared_prefix
+        counted = await _find_and_count(storage, parent, job, prefix)
+    found = counted.counts
     counts = {state: found[state] for state in STATES if found[state]}
     # A crash can lose the parent's count of new runs, but not the runs.
     new = max(submitted.new, found.total())
-    missing = new - found.total() if survey.page.complete else 0
+    missing = new - found.total() if counted.page.complete else 0
     existing = max(0, submitted.listed - new)
-    return Children(job, prefix, counts, survey.page.complete, existing, missing, survey.of_other_parents)
+    return Children(job, prefix, counts, counted.page.complete, existing, missing, counted.of_other_parents)
 
 
-async def _survey(storage: JobStorage, parent: StoredRun, job: str, prefix: str) -> search.CountedRuns:
+async def _find_and_count(storage: JobStorage, parent: StoredRun, job: str, prefix: str) -> search.CountedRuns:
     query = search.RunQuery(prefix, parent=parent.key)
-    return await search.survey(storage, job, query, 1, None, read_max=search.SURVEY_MAX)
+    return await search.find_and_count(storage, job, query, 1, None, read_max=search.COUNT_MAX)
