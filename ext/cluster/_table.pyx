@@ -296,11 +296,11 @@ cdef class LeaseTable:
         """Return whether the acquisition with this id holds a lease on ``name`` at ``now_ms``."""
         cdef Text text = name_in(&self.table, name)
         cdef Slot *slot = find_name(&self.table, &text)
-        cdef Survey found
+        cdef LeaseSummary found
         cdef const char *id = acq_id
         if len(acq_id) != ID_BYTES or slot == NULL:
             return False
-        survey(&self.table, slot.ref, <const uint8_t *>id, 1, later(now_ms, self.table.time_ms), &found)
+        summarize(&self.table, slot.ref, <const uint8_t *>id, 1, later(now_ms, self.table.time_ms), &found)
         return found.mine != 0
 
     def record(self, bytes key not None):
@@ -318,20 +318,20 @@ cdef class LeaseTable:
         cdef Text text = name_in(&self.table, name)
         cdef Slot *slot = find_name(&self.table, &text)
         cdef int64_t now = later(now_ms, self.table.time_ms)
-        cdef Survey found
+        cdef LeaseSummary found
         if slot == NULL:
             return None
-        survey(&self.table, slot.ref, NULL, 1, now, &found)
+        summarize(&self.table, slot.ref, NULL, 1, now, &found)
         return row_of(&self.table, found.first_to_end, now) if found.first_to_end else None
 
     def chain_length(self, bytes name not None):
         """Return how many leases, live or expired, an acquisition of this name has to check."""
         cdef Text text = name_in(&self.table, name)
         cdef Slot *slot = find_name(&self.table, &text)
-        cdef Survey found
+        cdef LeaseSummary found
         if slot == NULL:
             return 0
-        survey(&self.table, slot.ref, NULL, 1, self.table.time_ms, &found)
+        summarize(&self.table, slot.ref, NULL, 1, self.table.time_ms, &found)
         return found.occupants + found.expired
 
     def scan(self, bytes prefix not None, bytes after_name not None, int64_t after_slot, int64_t limit, int64_t now_ms):

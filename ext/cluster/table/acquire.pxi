@@ -1,7 +1,7 @@
 # The ACQUIRE and ACQUIRE_ALL operations. Included by _table.pyx.
 
 
-cdef struct Survey:
+cdef struct LeaseSummary:
     # A summary of the leases on one name at a given time, computed for one acquisition.
     uint32_t mine  # the live lease with this acquisition's id, or 0
     uint32_t occupants
@@ -11,8 +11,8 @@ cdef struct Survey:
     int64_t first_end
 
 
-cdef void survey(
-    const Table *t, uint32_t first, const uint8_t *id, uint64_t max_leaders, int64_t now, Survey *s
+cdef void summarize(
+    const Table *t, uint32_t first, const uint8_t *id, uint64_t max_leaders, int64_t now, LeaseSummary *s
 ) noexcept nogil:
     """Summarize the chain of leases that starts at ``first``, which is 0 for an empty chain."""
     cdef uint32_t ref = first
@@ -40,9 +40,9 @@ cdef void survey(
         ref = l.sibling
 
 
-cdef inline void survey_name(const Table *t, const Text *name, const Operation *o, Survey *s) noexcept nogil:
+cdef inline void summarize_name(const Table *t, const Text *name, const Operation *o, LeaseSummary *s) noexcept nogil:
     cdef Slot *slot = find_name(t, name)
-    survey(t, slot.ref if slot != NULL else 0, o.acq_id.at, o.max_leaders, t.time_ms, s)
+    summarize(t, slot.ref if slot != NULL else 0, o.acq_id.at, o.max_leaders, t.time_ms, s)
 
 
 cdef void remove_expired(Table *t, const Text *name) noexcept nogil:
@@ -173,11 +173,11 @@ cdef bint may_be_granted_now(Table *t, const Operation *o, uint32_t *session) no
 
 
 cdef void acquire(Table *t, const Operation *o) noexcept nogil:
-    cdef Survey found
+    cdef LeaseSummary found
     cdef uint32_t session
     cdef uint32_t ref
     cdef int limit
-    survey_name(t, &o.name, o, &found)
+    summarize_name(t, &o.name, o, &found)
     if found.mine:
         reply_grant(t, lease_at(&t.arena, found.mine))  # A retry gets the same lease.
         return
@@ -231,13 +231,13 @@ cdef bint grant_missing(
 
 
 cdef void acquire_all(Table *t, const Operation *o) noexcept nogil:
-    cdef Survey found[ACQUIRE_ALL_MAX_NAMES]
+    cdef LeaseSummary found[ACQUIRE_ALL_MAX_NAMES]
     cdef uint32_t refs[ACQUIRE_ALL_MAX_NAMES]
     cdef uint32_t missing = 0
     cdef uint32_t session
     cdef uint32_t i
     for i in range(o.names.count):
-        survey_name(t, &o.names.at[i], o, &found[i])
+        summarize_name(t, &o.names.at[i], o, &found[i])
         refs[i] = found[i].mine
         if refs[i] == 0:
             missing += 1

@@ -71,8 +71,8 @@ cdef void release(Table *t, const Operation *o) noexcept nogil:
 
 cdef void abandon(Table *t, const Operation *o) noexcept nogil:
     cdef Slot *slot = find_name(t, &o.name)
-    cdef Survey found
-    survey(t, slot.ref if slot != NULL else 0, o.acq_id.at, MAX_LEADERS_MAX, t.time_ms, &found)
+    cdef LeaseSummary found
+    summarize(t, slot.ref if slot != NULL else 0, o.acq_id.at, MAX_LEADERS_MAX, t.time_ms, &found)
     if found.mine:
         emit(t, EVENT_ABANDONED, lease_at(&t.arena, found.mine), 0)
         remove_lease(t, slot, found.mine)

@@ -45,11 +45,11 @@ cdef int64_t earliest_end(Table *t) noexcept nogil:
 
 cdef int64_t next_grant_time(const Table *t, const Text *name, int64_t max_leaders, int64_t now) noexcept nogil:
     """Return 0 if the lock could be acquired at ``now``, otherwise the earliest time at which that may change."""
-    cdef Survey found
+    cdef LeaseSummary found
     cdef Slot *slot = find_name(t, name)
     if now < t.grants_from:
         return t.grants_from
-    survey(t, slot.ref if slot != NULL else 0, NULL, <uint64_t>later(max_leaders, 1), now, &found)
+    summarize(t, slot.ref if slot != NULL else 0, NULL, <uint64_t>later(max_leaders, 1), now, &found)
     return found.first_end if found.occupants >= found.places else 0
 
 

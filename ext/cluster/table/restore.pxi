@@ -265,7 +265,7 @@ cdef bint sort_and_check_chain(const Table *t, Slot *head) noexcept nogil:
 
     Returns False if a slot or a live acquisition id occurs twice, or if there are too many holders.
     """
-    cdef Survey found
+    cdef LeaseSummary found
     head.ref = sorted_chain(&t.arena, head.ref, compare_ids)
     if has_duplicate_ids(t, head.ref):
         return False
@@ -273,7 +273,7 @@ cdef bint sort_and_check_chain(const Table *t, Slot *head) noexcept nogil:
     if has_duplicate_slots(t, head.ref):
         return False
     # The number of unexpired leases must not exceed the smallest max_leaders among them.
-    survey(t, head.ref, NULL, MAX_LEADERS_MAX, t.time_ms, &found)
+    summarize(t, head.ref, NULL, MAX_LEADERS_MAX, t.time_ms, &found)
     return found.occupants <= found.places
 
 
