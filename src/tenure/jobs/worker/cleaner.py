@@ -8,7 +8,7 @@ from typing import Final
 
 from tenure.jobs import sweep
 from tenure.jobs.definition import Definition
-from tenure.jobs.worker.chores import Chores, log_retry
+from tenure.jobs.worker.periodic import PeriodicTasks, log_retry
 from tenure.jobs.worker.served import ServedJob
 
 HISTORY_S: Final = 2.0
@@ -20,11 +20,11 @@ SWEEP_RETRY_S: Final = 15.0
 class Cleaner:
     """Runs the history updates and the sweeps of ``jobs``, one job at a time."""
 
-    def __init__(self, chores: Chores, jobs: Sequence[ServedJob]) -> None:
-        self._storage = chores.storage
+    def __init__(self, periodic_tasks: PeriodicTasks, jobs: Sequence[ServedJob]) -> None:
+        self._storage = periodic_tasks.storage
         self._jobs = jobs
-        self._historian = chores.add(self._record_history)
-        self.sweeper = chores.add(self._sweep)
+        self._historian = periodic_tasks.add(self._record_history)
+        self.sweeper = periodic_tasks.add(self._sweep)
         self._check_capacity_at = 0.0
 
     def attempt_ended(self, job: Definition) -> None:

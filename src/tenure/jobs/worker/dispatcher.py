@@ -1,6 +1,6 @@
-"""The dispatcher, which connects the chores of all of a process's started jobs with the same ``lease_time``.
+"""The dispatcher, which connects the periodic tasks of all of a process's started jobs with the same ``lease_time``.
 
-It runs on the backend's I/O thread. It passes notifications on to the chores, and also polls in case one is lost.
+It runs on the backend's I/O thread. It passes notifications on to those tasks, and also polls in case one is lost.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from tenure.core.backend import Backend
 from tenure.jobs.attempt.claim import Claim, Worker
 from tenure.jobs.storage import NOTIFY, JobStorage, Message, capacity
 from tenure.jobs.transactions.outbox import OutboxMover
-from tenure.jobs.worker.chores import Chores
 from tenure.jobs.worker.cleaner import Cleaner
 from tenure.jobs.worker.membership import WorkerMembership, fingerprint_of
+from tenure.jobs.worker.periodic import PeriodicTasks
 from tenure.jobs.worker.rescuer import Rescuer
 from tenure.jobs.worker.ring import Ring
 from tenure.jobs.worker.served import ServedJob
@@ -72,16 +72,16 @@ class JobDispatcher:
         self._leaving: list[ServedJob] = []
         self._checks_registrations = False
         self._rescue_at = 0.0
-        chores = self._chores = Chores(self.storage, lease_time, self._name)
-        self._keeper = chores.add(self._keep_up)
-        self._poller = chores.add(self._poll)
-        self._watcher = chores.add(self._watch_messages)
-        self._mover = chores.add(self._move_outbox)
+        periodic_tasks = self._periodic_tasks = PeriodicTasks(self.storage, lease_time, self._name)
+        self._keeper = periodic_tasks.add(self._keep_up)
+        self._poller = periodic_tasks.add(self._poll)
+        self._watcher = periodic_tasks.add(self._watch_messages)
+        self._mover = periodic_tasks.add(self._move_outbox)
         self._membership = WorkerMembership(self.storage, lease_time, self._served, self._wake, self._attempt_ended)
-        self._rescuer = Rescuer(chores, lambda: self.worker, self._checks_running_runs)
-        self._ring = Ring(chores, lease_time, self._rescuer.died, self._record_lost)
-        self._taker = Taker(chores, self.is_responsible, self._mover.request)
-        self._cleaner = Cleaner(chores, self._served)
+        self._rescuer = Rescuer(periodic_tasks, lambda: self.worker, self._checks_running_runs)
+        self._ring = Ring(periodic_tasks, lease_time, self._rescuer.died, self._record_lost)
+        self._taker = Taker(periodic_tasks, self.is_responsible, self._mover.request)
+        self._cleaner = Cleaner(periodic_tasks, self._served)
         self._unsubscribe = self.backend.subscribe(self._woken, self._on_message)
         self.backend.loop.open_calls[self] = None
 
@@ -103,13 +103,13 @@ class JobDispatcher:
             self._leaving.append(served)
             served.idle.set_result(None)
             self._keeper.request()
-        if self._chores.stopped and not any(each.tasks for each in self._served):
+        if self._periodic_tasks.stopped and not any(each.tasks for each in self._served):
             self._end()
 
     def close(self) -> None:
         """Called when the coordinator closes. The lease is released once all attempts have ended."""
         self._detach()
-        self._chores.stop()
+        self._periodic_tasks.stop()
         for served in self._served:
             served.job.local.stopping.set()
         if not any(each.tasks for each in self._served):
@@ -124,7 +124,7 @@ class JobDispatcher:
             served.stop_timer()
 
     def _end(self) -> None:
-        self._chores.stop()
+        self._periodic_tasks.stop()
         self.backend.loop.open_calls.pop(self, None)
         self._membership.release()
         for served in (*self._served, *self._leaving):
@@ -153,11 +153,11 @@ class JobDispatcher:
         if is_last:
             self._end()
 
-    # Callbacks for the jobs and the chores.
+    # Callbacks for the jobs and the periodic tasks.
 
     @property
     def worker(self) -> Worker | None:
-        return None if self._chores.stopped else self._membership.worker
+        return None if self._periodic_tasks.stopped else self._membership.worker
 
     def is_responsible(self, duty: str) -> bool:
         return self._ring.is_responsible(duty)
@@ -170,7 +170,7 @@ class JobDispatcher:
         self._taker.check([feed])
 
     def _attempt_ended(self, claim: Claim) -> None:
-        if not self._chores.stopped:
+        if not self._periodic_tasks.stopped:
             self._rescuer.ended(claim)
             self._cleaner.attempt_ended(claim.job)
 
@@ -195,7 +195,7 @@ class JobDispatcher:
             async for _, found in watch:
                 if found is not None and found.version > (record.revision if record else 0):
                     self._on_message(found.value.decode("ascii", "replace"))
-        return self._chores.retry_s
+        return self._periodic_tasks.retry_s
 
     def _woken(self, name: str) -> None:
         self._taker.woken(name)
@@ -232,7 +232,7 @@ class JobDispatcher:
             if served.schedule is not None and served.schedule.blocked:
                 served.reconsider()
 
-    # The dispatcher's own chores.
+    # The dispatcher's own periodic tasks.
 
     def _poll_s(self, *, notified: bool) -> float:
         return POLL_S if notified else max(POLL_MIN_S, POLL_FRACTION * self.backend.promises.poll_interval)
@@ -259,7 +259,9 @@ class JobDispatcher:
         if await membership.advertise(worker):
             self._joined(worker)
         self._update_jobs(registered)
-        return poll_s if all(served.registered for served in self._served) else min(poll_s, self._chores.retry_s)
+        return (
+            poll_s if all(served.registered for served in self._served) else min(poll_s, self._periodic_tasks.retry_s)
+        )
 
     async def _refresh_controls(self, worker: Worker, poll_s: float, *, notified: bool) -> None:
         # While notifications work, pause and cancel commands are read on every second poll, so attempts can use the

@@ -14,7 +14,7 @@ from tenure.jobs.attempt.claim import Claim, Worker, owner_of
 from tenure.jobs.execution.ticker import register
 from tenure.jobs.model.records import Registration, WorkerRecord
 from tenure.jobs.storage import JobStorage
-from tenure.jobs.worker.chores import log_retry
+from tenure.jobs.worker.periodic import log_retry
 from tenure.jobs.worker.served import ServedJob
 from tenure.runtime import logs
 from tenure.runtime.errors import Unavailable

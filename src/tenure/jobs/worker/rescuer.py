@@ -10,7 +10,7 @@ from typing import Final
 from tenure.jobs.attempt.claim import Claim, ClaimStage, Worker
 from tenure.jobs.attempt.rescue import rescue_all
 from tenure.jobs.model import states
-from tenure.jobs.worker.chores import Chores
+from tenure.jobs.worker.periodic import PeriodicTasks
 from tenure.runtime.errors import VersionConflictError
 
 # How soon to try again when a dead worker's transaction still holds the lease of a run.
@@ -33,13 +33,15 @@ class Rescuer:
         is_responsible: returns whether this worker makes the periodic check.
     """
 
-    def __init__(self, chores: Chores, worker: Callable[[], Worker | None], is_responsible: Callable[[], bool]) -> None:
-        self._storage = chores.storage
+    def __init__(
+        self, periodic_tasks: PeriodicTasks, worker: Callable[[], Worker | None], is_responsible: Callable[[], bool]
+    ) -> None:
+        self._storage = periodic_tasks.storage
         self._worker = worker
         self._is_responsible = is_responsible
-        self._checker = chores.add(self._check)
-        self._clearer = chores.add(self._clear_all)
-        self._waker = chores.add(self._wake_resolved)
+        self._checker = periodic_tasks.add(self._check)
+        self._clearer = periodic_tasks.add(self._clear_all)
+        self._waker = periodic_tasks.add(self._wake_resolved)
         self._unsettled: dict[Claim, float] = {}
 
     @property

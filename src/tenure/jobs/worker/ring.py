@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from tenure.jobs.storage import keys, queues
-from tenure.jobs.worker.chores import Chores
+from tenure.jobs.worker.periodic import PeriodicTasks
 
 REFRESH_S: Final = 20.0
 WATCH_S: Final = 3600.0
@@ -28,20 +28,20 @@ class Ring:
 
     def __init__(
         self,
-        chores: Chores,
+        periodic_tasks: PeriodicTasks,
         lease_time: float,
         died: Callable[[str], Awaitable[object]],
         forgotten: Callable[[], object],
     ) -> None:
-        self._storage = chores.storage
+        self._storage = periodic_tasks.storage
         self._lease_time = lease_time
         self._died = died
         self._forgotten = forgotten
         self._own = self._next = ""
         self._place = 0
         self._length = queues.RING_SIZE
-        self.refresher = chores.add(self._refresh)
-        self._watcher = chores.add(self._watch)
+        self.refresher = periodic_tasks.add(self._refresh)
+        self._watcher = periodic_tasks.add(self._watch)
 
     def is_responsible(self, duty: str) -> bool:
         return self._distance(duty) < self._length

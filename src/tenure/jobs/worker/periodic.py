@@ -36,40 +36,40 @@ def log_retry(storage: JobStorage, name: str, error: BaseException) -> None:
         log.log(logs.retry_level(error), "job.retry name=%s error=%s", name, error, exc_info=unexpected)
 
 
-class Chores:
-    """Creates the chores of one worker, and stops them together. ``name`` describes the worker in the log."""
+class PeriodicTasks:
+    """Creates the periodic tasks of one worker, and stops them together. ``name`` describes the worker in the log."""
 
     def __init__(self, storage: JobStorage, lease_time: float, name: Callable[[], str]) -> None:
         self.storage = storage
         self.name = name
         self.retry_s = min(RETRY_S, lease_time / 10)
         self.stopped = False
-        self._all: list[Chore] = []
+        self._all: list[PeriodicTask] = []
 
-    def add(self, work: Callable[[], Awaitable[float]]) -> Chore:
-        self._all.append(chore := Chore(self, work))
-        return chore
+    def add(self, work: Callable[[], Awaitable[float]]) -> PeriodicTask:
+        self._all.append(task := PeriodicTask(self, work))
+        return task
 
     def stop(self) -> None:
         self.stopped = True
-        for chore in self._all:
-            chore.cancel()
+        for task in self._all:
+            task.cancel()
 
 
-class Chore:
+class PeriodicTask:
     """Calls ``work``, never concurrently, and again after the seconds that it returns or soon after an error."""
 
-    def __init__(self, chores: Chores, work: Callable[[], Awaitable[float]]) -> None:
-        self._chores = chores
+    def __init__(self, periodic_tasks: PeriodicTasks, work: Callable[[], Awaitable[float]]) -> None:
+        self._periodic_tasks = periodic_tasks
         self._work = work
-        self._loop = chores.storage.backend.loop
+        self._loop = periodic_tasks.storage.backend.loop
         self._due = math.inf
         self._timer: Timer | None = None
         self._task: asyncio.Task[None] | None = None
 
     def request(self, delay_s: float = 0.0) -> None:
         """Make sure that a new call begins within ``delay_s`` seconds, or when the current one has ended."""
-        if (due := self._loop.clock() + delay_s) < self._due and not self._chores.stopped:
+        if (due := self._loop.clock() + delay_s) < self._due and not self._periodic_tasks.stopped:
             self._due = due
             self._arm()
 
@@ -96,15 +96,15 @@ class Chore:
         self._task = spawn(self._run())
 
     async def _run(self) -> None:
-        chores = self._chores
+        periodic_tasks = self._periodic_tasks
         # This call also serves the requests that were made while its task was waiting to start.
         self._due = math.inf if self._due <= self._loop.clock() else self._due
         try:
             delay_s = await self._work()
             self._due = min(self._due, self._loop.clock() + delay_s)
         except Exception as error:
-            log_retry(chores.storage, chores.name(), error)
-            self._due = self._loop.clock() + chores.retry_s
+            log_retry(periodic_tasks.storage, periodic_tasks.name(), error)
+            self._due = self._loop.clock() + periodic_tasks.retry_s
         if self._task is asyncio.current_task():
             self._task = None
             self._arm()
