@@ -22,8 +22,8 @@ from tenure.jobs.execution import slots
 from tenure.jobs.storage import JobStorage
 from tenure.jobs.storage.access import BackendAccess
 from tenure.jobs.worker import dispatcher
+from tenure.jobs.worker.fetcher import Fetcher
 from tenure.jobs.worker.rescuer import Rescuer
-from tenure.jobs.worker.taker import Taker
 from tenure.runtime.steps import without_loop
 from tenure.testing import eventually
 from tests.jobs.support_queue import Counts, kinds, workers
@@ -190,20 +190,20 @@ def test_run_needs_no_poll_if_the_woken_worker_is_frozen(
     target: str, name: str, submitter: str, waiting: dict[object, set[str]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     name, called, ignored = name + submitter, queue.SimpleQueue[str](), threading.Event()
-    waiting_list, awake, real_take, real_woken = f"job/{name}", set[object](), Taker._take, Taker.woken
+    waiting_list, awake, real_take, real_woken = f"job/{name}", set[object](), Fetcher._take, Fetcher.woken
 
-    async def take(taker: Taker) -> float:
+    async def take(fetcher: Fetcher) -> float:
         # A worker that has just started asks several times. It could find the run, or change its place on the list.
-        is_asleep = waiting_list in waiting.get(own := taker._storage.backend, ()) and own not in awake
-        return math.inf if is_asleep else await real_take(taker)
+        is_asleep = waiting_list in waiting.get(own := fetcher._storage.backend, ()) and own not in awake
+        return math.inf if is_asleep else await real_take(fetcher)
 
-    def woken(taker: Taker, name: str) -> None:
+    def woken(fetcher: Fetcher, name: str) -> None:
         if name == waiting_list:
-            awake.add(first._backend) if taker._storage.backend is first._backend else ignored.set()
-        real_woken(taker, name)
+            awake.add(first._backend) if fetcher._storage.backend is first._backend else ignored.set()
+        real_woken(fetcher, name)
 
-    monkeypatch.setattr(Taker, "_take", take)
-    monkeypatch.setattr(Taker, "woken", woken)
+    monkeypatch.setattr(Fetcher, "_take", take)
+    monkeypatch.setattr(Fetcher, "woken", woken)
     with tenure.connect(target) as first, one_step(first, name, called.put) as job:
         until_waiting(waiting, waiting_list, 1)
         with tenure.connect(target) as client, tenure.connect(target) as last, one_step(last, name, print):

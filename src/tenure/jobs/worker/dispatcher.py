@@ -17,12 +17,12 @@ from tenure.jobs.attempt.claim import Claim, Worker
 from tenure.jobs.storage import NOTIFY, JobStorage, Message, capacity
 from tenure.jobs.transactions.outbox import OutboxMover
 from tenure.jobs.worker.cleaner import Cleaner
+from tenure.jobs.worker.fetcher import Feed, Fetcher
 from tenure.jobs.worker.membership import WorkerMembership, fingerprint_of
 from tenure.jobs.worker.periodic import PeriodicTasks
 from tenure.jobs.worker.rescuer import Rescuer
 from tenure.jobs.worker.ring import Ring
 from tenure.jobs.worker.served import ServedJob
-from tenure.jobs.worker.taker import Feed, Taker
 from tenure.runtime.errors import CoordinationError
 
 # The poll interval while notifications work. Without them, it is ``POLL_FRACTION * promises.poll_interval``.
@@ -80,7 +80,7 @@ class JobDispatcher:
         self._membership = WorkerMembership(self.storage, lease_time, self._served, self._wake, self._attempt_ended)
         self._rescuer = Rescuer(periodic_tasks, lambda: self.worker, self._checks_running_runs)
         self._ring = Ring(periodic_tasks, lease_time, self._rescuer.died, self._record_lost)
-        self._taker = Taker(periodic_tasks, self.is_responsible, self._mover.request)
+        self._fetcher = Fetcher(periodic_tasks, self.is_responsible, self._mover.request)
         self._cleaner = Cleaner(periodic_tasks, self._served)
         self._unsubscribe = self.backend.subscribe(self._woken, self._on_message)
         self.backend.loop.open_calls[self] = None
@@ -94,7 +94,7 @@ class JobDispatcher:
         served.attach(self)
         served.job.local.abandoned.changed = lambda: self.backend.loop.post(self._saturation_changed, served)
         self._served.append(served)
-        self._taker.feeds.append(served.feed)
+        self._fetcher.feeds.append(served.feed)
         self._keeper.request()
 
     def job_ended(self, served: ServedJob) -> None:
@@ -138,7 +138,7 @@ class JobDispatcher:
         if is_last:
             self._detach()
         with contextlib.suppress(CoordinationError):
-            await self._taker.remove([served.feed for served in leaving])
+            await self._fetcher.remove([served.feed for served in leaving])
             for served in leaving:
                 await self.storage.record_history(served.job.name)
             await self.storage.note_departure({each.job.name for each in leaving if each.registered is not None})
@@ -167,7 +167,7 @@ class JobDispatcher:
         return self.is_responsible(f"rescue {self.storage.now() // POLL_S}")
 
     def check_feed(self, feed: Feed) -> None:
-        self._taker.check([feed])
+        self._fetcher.check([feed])
 
     def _attempt_ended(self, claim: Claim) -> None:
         if not self._periodic_tasks.stopped:
@@ -198,7 +198,7 @@ class JobDispatcher:
         return self._periodic_tasks.retry_s
 
     def _woken(self, name: str) -> None:
-        self._taker.woken(name)
+        self._fetcher.woken(name)
         if not name:
             # The connection was broken, so the store may have failed over or been restored.
             self.storage.doubt_writes()
@@ -289,7 +289,7 @@ class JobDispatcher:
         now = self.storage.monotonic()
         poll_s = self._poll_s(notified=self.backend.is_woken_remotely())
         if self.worker is not None:
-            self._taker.woken("")
+            self._fetcher.woken("")
             if now >= self._rescue_at:
                 self._rescue_at = now + 0.9 * max(RESCUE_MIN_S, poll_s)
                 self._rescuer.poll()

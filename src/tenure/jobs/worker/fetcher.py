@@ -138,7 +138,7 @@ class Feed:
         return self._reserved.popleft() if self._reserved else None
 
 
-class Taker:
+class Fetcher:
     """Sends the requests of all feeds, and passes on the answers.
 
     Args:
