@@ -12,7 +12,7 @@ from unittest.mock import Mock
 import pytest
 
 from tenure.cli.guarded import lock
-from tenure.cli.guarded.bid import Bid
+from tenure.cli.guarded.candidacy import Candidacy
 from tenure.cli.guarded.guarded_command import GuardedCommand
 from tenure.cli.guarded.options import task_options
 from tenure.core.api.lease import AsyncLease
@@ -52,8 +52,8 @@ def test_command_is_not_started_under_expired_lease(tmp_path: Path, known: bool)
     )
 
     async def run() -> int:
-        bid, command = Bid(Mock(), args, Preference()), GuardedCommand(task_options(args))
-        return await lock.run_under_lease(bid, cast("AsyncLease", lease), command, asyncio.Queue())
+        candidacy, command = Candidacy(Mock(), args, Preference()), GuardedCommand(task_options(args))
+        return await lock.run_under_lease(candidacy, cast("AsyncLease", lease), command, asyncio.Queue())
 
     assert asyncio.run(run()) == 1
     assert lease.released

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from tenure._options import Parser, open_coordinator_async
 from tenure._settings import CLIENT, Option, seconds
-from tenure.cli.guarded.bid import Bid
+from tenure.cli.guarded.candidacy import Candidacy
 from tenure.cli.guarded.guarded_command import GuardedCommand
 from tenure.cli.guarded.options import (
     ELECTION,
@@ -128,26 +128,26 @@ async def _lock(args: argparse.Namespace, preference: Preference) -> int:
     signals = listen(TASK_SIGNALS)
     coordinator = await until_signal(open_coordinator_async(args), signals)
     try:
-        bid = Bid(coordinator, args, preference)
+        candidacy = Candidacy(coordinator, args, preference)
         if preference.preempt_after is not None:
             # A command that can give way to a better candidate can also give way at an operator's request.
-            bid.publish()
-        lease = await until_signal(_acquire(coordinator, bid, args), signals)
+            candidacy.publish()
+        lease = await until_signal(_acquire(coordinator, candidacy, args), signals)
         if lease is None:
             return await _refused(coordinator, args)
-        return await run_under_lease(bid, lease, GuardedCommand(task_options(args)), signals)
+        return await run_under_lease(candidacy, lease, GuardedCommand(task_options(args)), signals)
     finally:
         await coordinator.close()
 
 
-async def _acquire(coordinator: AsyncCoordinator, bid: Bid, args: argparse.Namespace) -> AsyncLease | None:
+async def _acquire(coordinator: AsyncCoordinator, candidacy: Candidacy, args: argparse.Namespace) -> AsyncLease | None:
     long_waits = coordinator._backend.long_waits
     if args.wait:
-        long_waits.begin(bid, args.name)
+        long_waits.begin(candidacy, args.name)
     try:
-        return await bid.acquire(args.wait, args.min_lease_time)
+        return await candidacy.acquire(args.wait, args.min_lease_time)
     finally:
-        long_waits.end(bid)
+        long_waits.end(candidacy)
 
 
 async def _refused(coordinator: AsyncCoordinator, args: argparse.Namespace) -> int:
@@ -164,12 +164,12 @@ async def _refused(coordinator: AsyncCoordinator, args: argparse.Namespace) -> i
     return report_problem(f"lease {args.name!r} was not acquired{waited}: it is {who}", hint, EXIT_NOT_GRANTED)
 
 
-async def run_under_lease(bid: Bid, lease: AsyncLease, command: GuardedCommand, signals: Signals) -> int:
+async def run_under_lease(candidacy: Candidacy, lease: AsyncLease, command: GuardedCommand, signals: Signals) -> int:
     """Run the command, release the lease, and return the exit status."""
-    status = await bid.lead(lease, command, signals)
+    status = await candidacy.lead(lease, command, signals)
     outcome = _outcome(command, status)
-    await bid.release(lease, outcome, f"the command exited with status {status}")
-    bid.observer.leave(orderly=outcome is not Outcome.FAILED)
+    await candidacy.release(lease, outcome, f"the command exited with status {status}")
+    candidacy.observer.leave(orderly=outcome is not Outcome.FAILED)
     return EXIT_NOT_GRANTED if command.gave_way else status
 
 

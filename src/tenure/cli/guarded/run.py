@@ -33,7 +33,7 @@ from tenure._settings import (
     log_level,
 )
 from tenure.cli.entry import RELOAD_SIGNALS
-from tenure.cli.guarded.bid import Bid
+from tenure.cli.guarded.candidacy import Candidacy
 from tenure.cli.guarded.guarded_command import CommandOptions, GuardedCommand
 from tenure.cli.guarded.options import ELECTION, GRACE, LEASE_TIME, check_executable, read_election
 from tenure.cli.guarded.signals import Effect, Relay, Signals, listen, unchanged, until_signal
@@ -231,7 +231,7 @@ class Runner:
         self._name: str = args.name
         self._args = args
         self._signals = signals
-        self._bid = Bid(coordinator, args, preference)
+        self._candidacy = Candidacy(coordinator, args, preference)
         self._options = CommandOptions(
             args.rest,
             args.grace,
@@ -243,7 +243,7 @@ class Runner:
 
     async def run(self) -> None:
         """Return or raise ``Signalled`` when this process is told to stop, with the lease released."""
-        self._bid.publish()
+        self._candidacy.publish()
         _say(f"{self._coordinator.node_id} is a candidate for {self._name!r}")
         pause_s = 0.0
         while True:
@@ -252,7 +252,7 @@ class Runner:
             slot = f"slot {lease.slot} of " if self._args.max_leaders > 1 else ""
             _say(f"this replica leads {slot}{self._name!r} with token {lease.token}; starting {self._options.argv[0]}")
             began = boot_clock()
-            status = await self._bid.lead(lease, command, self._signals)
+            status = await self._candidacy.lead(lease, command, self._signals)
             ran_s = boot_clock() - began
 
             outcome, ending = _ending(command, status, ran_s)
@@ -262,7 +262,7 @@ class Runner:
             else:
                 when = f" in {pause_s:g} s" if pause_s else ""
                 _say(f"the command {ending}; this replica is a standby again{when}")
-            await self._bid.release(lease, outcome, f"the command {ending}")
+            await self._candidacy.release(lease, outcome, f"the command {ending}")
             if command.must_exit:
                 return
 
@@ -273,12 +273,12 @@ class Runner:
         try:
             while True:
                 try:
-                    if (lease := await self._bid.acquire(WAIT_MAX_S)) is not None:
+                    if (lease := await self._candidacy.acquire(WAIT_MAX_S)) is not None:
                         return lease
                 except UsageError:
                     raise
                 except CoordinationError as error:
-                    self._bid.observer.blocked(error)
+                    self._candidacy.observer.blocked(error)
                     if not isinstance(error, OUTAGE):
                         refusals.tell(_still_waiting(self._name, error))
                     await asyncio.sleep(RETRY_S)

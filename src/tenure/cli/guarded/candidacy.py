@@ -21,8 +21,8 @@ if TYPE_CHECKING:
     from tenure.electors.leadership.campaign import Preference
 
 
-class Bid:
-    """This process's bid for the lease that ``args`` names.
+class Candidacy:
+    """This process's candidacy for the lease that ``args`` names.
 
     Attributes:
         observer: tells operators about this process, once ``publish`` has been called.
