@@ -97,7 +97,7 @@ class TlsThreads:
     def _run(self, step: _Step) -> None:
         error: BaseException | None = None
         try:
-            with delaying_forks(FORK_DELAY_S, gives_way=True):
+            with delaying_forks(FORK_DELAY_S, yields=True):
                 step.work()
         except Exception as caught:
             error = caught

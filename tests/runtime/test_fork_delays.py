@@ -57,16 +57,16 @@ def waiting_fork(pool: ThreadPoolExecutor, lock: threading.Lock) -> Future[bool]
     return fork
 
 
-def test_fork_waits_for_a_block_and_holds_back_only_those_that_give_way() -> None:
+def test_fork_waits_for_a_block_and_holds_back_only_those_that_yield() -> None:
     lock = threading.Lock()
     has_begun = threading.Event()
 
-    def give_way() -> None:
-        with delaying_forks(gives_way=True):
+    def yield_to_fork() -> None:
+        with delaying_forks(yields=True):
             has_begun.set()
 
     # An executor accepts no work during a fork.
-    later = threading.Thread(target=give_way)
+    later = threading.Thread(target=yield_to_fork)
     with ThreadPoolExecutor(1) as pool:
         with running_block(lock, FOREVER_S):
             fork = waiting_fork(pool, lock)

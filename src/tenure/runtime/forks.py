@@ -146,19 +146,19 @@ _delays: Final = PerProcess(_Delays)
 
 
 @contextlib.contextmanager
-def delaying_forks(at_most_s: float = FORK_DELAY_MAX_S, *, gives_way: bool = False) -> Iterator[None]:
+def delaying_forks(at_most_s: float = FORK_DELAY_MAX_S, *, yields: bool = False) -> Iterator[None]:
     """Make other threads wait with a fork until this block has ended.
 
     Args:
         at_most_s: forks stop waiting when the block has lasted this long. Use a short limit if others decide how long
             the block takes. One that exceeds it is waiting for the network or computing, and rarely holds a lock.
-        gives_way: do not begin while a fork is waiting. Use this if blocks can overlap without end, but never on an
+        yields: do not begin while a fork is waiting. Use this if blocks can overlap without end, but never on an
             event loop, which would then stand still for as long as the fork waits.
     """
     delays = _delays.get()
     key = object()
     try:
-        with delays.right_of_way if gives_way else contextlib.nullcontext(), delays.lock:
+        with delays.right_of_way if yields else contextlib.nullcontext(), delays.lock:
             delays.blocks[key] = _Block(threading.get_ident(), monotonic(), at_most_s)
         yield
     finally:

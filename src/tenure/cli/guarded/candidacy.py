@@ -60,17 +60,19 @@ class Candidacy:
     async def lead(self, lease: AsyncLease, command: GuardedCommand, signals: Signals) -> int:
         """Like ``run_guarded``, but also stop the command for a better candidate, or at an operator's request."""
 
-        async def give_way(due: Callable[[], Awaitable[bool]], reason: str) -> None:
-            if await due() and not (command.gave_way or command.succeeded.done() or command.interrupted):
-                command.gave_way = True
+        async def yield_when(due: Callable[[], Awaitable[bool]], reason: str) -> None:
+            if await due() and not (command.yielded or command.succeeded.done() or command.interrupted):
+                command.yielded = True
                 report_problem(f"{reason} the lease {lease.name!r}", "terminating the command")
                 command.stop(signal.SIGTERM)
 
         self.observer.elected(lease)
         watchers = [
-            asyncio.create_task(give_way(lambda: self._campaign.preempted(lease), "a better candidate is waiting for")),
             asyncio.create_task(
-                give_way(lambda: self._requested(lease), "an operator has asked this process to give up")
+                yield_when(lambda: self._campaign.preempted(lease), "a better candidate is waiting for")
+            ),
+            asyncio.create_task(
+                yield_when(lambda: self._requested(lease), "an operator has asked this process to give up")
             ),
         ]
         try:

@@ -40,7 +40,7 @@ class GuardedCommand:
         ran: whether the command may have run.
         interrupted: the terminating signal that was forwarded to the command, or 0.
         must_exit: whether this process has received a terminating signal, even if that was too late to forward it.
-        gave_way: whether the command was stopped so that another process can take over.
+        yielded: whether the command was stopped so that another process can take over.
         lost: whether the command was stopped, or never started, because the lease was lost or about to expire.
         succeeded: completes when the command has exited with 0 uninterrupted. Its children may still be running.
     """
@@ -50,7 +50,7 @@ class GuardedCommand:
         self.reports: asyncio.Queue[list[str]] = asyncio.Queue()
         self.interrupted = 0
         self.must_exit = False
-        self.gave_way = False
+        self.yielded = False
         self.lost = False
         self._loop = asyncio.get_running_loop()
         self.succeeded: asyncio.Future[None] = self._loop.create_future()

@@ -130,7 +130,7 @@ async def _lock(args: argparse.Namespace, preference: Preference) -> int:
     try:
         candidacy = Candidacy(coordinator, args, preference)
         if preference.preempt_after is not None:
-            # A command that can give way to a better candidate can also give way at an operator's request.
+            # A command that can yield to a better candidate can also yield at an operator's request.
             candidacy.publish()
         lease = await until_signal(_acquire(coordinator, candidacy, args), signals)
         if lease is None:
@@ -170,13 +170,13 @@ async def run_under_lease(candidacy: Candidacy, lease: AsyncLease, command: Guar
     outcome = _outcome(command, status)
     await candidacy.release(lease, outcome, f"the command exited with status {status}")
     candidacy.observer.leave(orderly=outcome is not Outcome.FAILED)
-    return EXIT_NOT_GRANTED if command.gave_way else status
+    return EXIT_NOT_GRANTED if command.yielded else status
 
 
 def _outcome(command: GuardedCommand, status: int) -> Outcome:
     """Return the outcome to record in the lease history."""
     if not command.ran:
         return Outcome.NOT_STARTED
-    if command.interrupted or command.gave_way:
+    if command.interrupted or command.yielded:
         return Outcome.CANCELLED
     return Outcome.FAILED if status else Outcome.COMPLETED

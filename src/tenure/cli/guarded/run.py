@@ -311,7 +311,7 @@ def _ending(command: GuardedCommand, status: int, ran_s: float) -> tuple[Outcome
     if not command.ran:
         return Outcome.FAILED, "could not be started"
     # If the command had already exited, a later signal to this process is not the cause.
-    if command.gave_way or (command.must_exit and command.interrupted):
+    if command.yielded or (command.must_exit and command.interrupted):
         return Outcome.CANCELLED, f"has stopped with status {status}"
     ending = f"exited with status {status} after {duration(ran_s)}"
     if status == 0:
