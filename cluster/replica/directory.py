@@ -77,7 +77,7 @@ class DataDirectory:
         """Open the storage again after its node has closed it. This sets discarded data aside."""
         if not self._config.ephemeral:
             self.storage = self._config.open_storage(self._env)
-        elif self.meta.standing == "discarded":
+        elif self.meta.data_state == "discarded":
             self.storage = self.empty_storage()
 
     def empty_storage(self) -> Storage:
@@ -123,7 +123,7 @@ class DataDirectory:
         meta = self.meta
         has_moved = meta.joined and meta.address not in ("", str(self.address))
         cannot_vote = has_moved or meta.is_restored or not self.is_placed or self.mismatch() is not None
-        return meta.standing == "left" or (self.is_managed and cannot_vote)
+        return meta.data_state == "left" or (self.is_managed and cannot_vote)
 
     @property
     def phase(self) -> ReplicaPhase:

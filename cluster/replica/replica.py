@@ -215,7 +215,7 @@ class Replica(NodeOwner):
         if self._same_decision.lasts(decision if is_founder else None, FORM_AFTER_S):
             logger.info("replica.forming node=%s founders=%s", self.address, ",".join(decision.founders))
             self.directory.founders = decision.founders
-            self.update(restart=True, standing="active", voters=self.config.voters)
+            self.update(restart=True, data_state="active", voters=self.config.voters)
         elif self._finder.back_off_s:
             await sleep(self.env, self._finder.back_off_s)
 
@@ -633,7 +633,7 @@ class Replica(NodeOwner):
 
     def become_spare(self, **changes: Any) -> None:
         if self.storage.empty and not self.directory.has_data:
-            self.update(restart=True, standing="active", **changes)
+            self.update(restart=True, data_state="active", **changes)
         else:
             logger.info("replica.data_set_aside node=%s", self.address)
             self.update(restart=True, **self.storage.discarding(), **changes)

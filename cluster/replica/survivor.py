@@ -68,7 +68,7 @@ class Survivor:
     def describe(self, report: Report) -> Report:
         """Add to the replica's report what a recovery needs to know about its data."""
         meta = self._directory.storage.meta
-        report = report._replace(left=meta.standing == "left", inherited=meta.inherited)
+        report = report._replace(left=meta.data_state == "left", inherited=meta.inherited)
         if not meta.joined:
             return report._replace(set_aside=meta.set_aside)
         lists = self._member_lists(report.passive)
@@ -127,7 +127,7 @@ class Survivor:
 
     def _leave(self, candidacy: bytes, cluster_id: bytes) -> None:
         logger.warning("replica.left_group node=%s cluster_id=%s", self._owner.report().address, cluster_id.hex())
-        self._owner.update(standing="left", candidacy=candidacy, successor=b"", cluster_id=cluster_id)
+        self._owner.update(data_state="left", candidacy=candidacy, successor=b"", cluster_id=cluster_id)
 
     async def _inherit(self, me: Report, others: Collection[Report]) -> None:
         storage = self._directory.storage
@@ -244,7 +244,7 @@ class Survivor:
         content = encode_snapshot(new.index, new.term, new.members, new.state, voters)
         await completed(partial(storage.snapshots.save, new.index, new.term, content))
         return {
-            "standing": "active", "joined": True, "formed": {address: storage.meta.incarnation}, "member_since": 0,
+            "data_state": "active", "joined": True, "formed": {address: storage.meta.incarnation}, "member_since": 0,
             "voters": voters, "cluster_id": new.cluster_id, "address": address if voters else "",
             "candidacy": b"", "successor": b"",
         }  # fmt: skip

@@ -18,8 +18,8 @@ MAGIC: Final = b"TENUREM\n"
 VERSION: Final = 6
 CLUSTER_ID_BYTES: Final = 16
 
-Standing = Literal["active", "left", "discarded"]
-_STANDINGS: Final[tuple[Standing, ...]] = get_args(Standing)
+DataState = Literal["active", "left", "discarded"]
+_DATA_STATES: Final[tuple[DataState, ...]] = get_args(DataState)
 
 _FRONT = struct.Struct("<8sHHII")
 _NUMBERS = struct.Struct("<QQQBBBB")
@@ -42,7 +42,7 @@ class PersistentState:
     address: str = ""
     voters: int = 0
     predecessors: tuple[bytes, ...] = ()
-    standing: Standing = "active"
+    data_state: DataState = "active"
     candidacy: bytes = b""
     successor: bytes = b""
     inherited: tuple[LogEnd, ...] = ()
@@ -78,7 +78,7 @@ class Meta:
         address: in a managed group, the address under which this node took part. The data is valid for no other.
         voters: the number of voters that the group last wanted, or 0 for a static group.
         predecessors: the cluster ids of the groups from which this one was recovered, oldest first.
-        standing: ``"left"`` if the node keeps its data only for a recovery, and must never vote with it again.
+        data_state: ``"left"`` if the node keeps its data only for a recovery, and must never vote with it again.
             ``"discarded"`` if the data is to be set aside when the directory is next opened.
         candidacy: if the node left without a command, the id that the new group gets if it starts from this data.
         successor: the candidacy that this node supports. It names its own only when it has won.
@@ -97,7 +97,7 @@ class Meta:
     address: str
     voters: int
     predecessors: tuple[bytes, ...]
-    standing: Standing
+    data_state: DataState
     candidacy: bytes
     successor: bytes
     inherited: tuple[LogEnd, ...]
@@ -167,7 +167,7 @@ def write(disk: Disk, data: bytes) -> None:
 
 
 def encode(state: PersistentState) -> bytes:
-    flags = (state.joined, state.voted_for is not None, state.voters, _STANDINGS.index(state.standing))
+    flags = (state.joined, state.voted_for is not None, state.voters, _DATA_STATES.index(state.data_state))
     parts = [_NUMBERS.pack(state.term, state.no_vote_through, state.member_since, *flags)]
     texts = [(state.voted_for or "").encode(), state.incarnation, state.cluster_id]
     texts += [state.address.encode(), b"".join(state.predecessors), state.candidacy, state.successor]
@@ -203,7 +203,7 @@ def decode(data: bytes) -> PersistentState:
 
 def _decode_body(body: bytes) -> PersistentState:
     """Decode the fields. Raises struct.error, ValueError or IndexError if they are malformed."""
-    term, no_vote_through, member_since, joined, voted, voters, standing = _NUMBERS.unpack_from(body)
+    term, no_vote_through, member_since, joined, voted, voters, data_state = _NUMBERS.unpack_from(body)
     texts: list[bytes] = []
     offset = _NUMBERS.size
     while offset < len(body):
@@ -216,7 +216,7 @@ def _decode_body(body: bytes) -> PersistentState:
     vote = voted_for.decode() if voted else None
     return PersistentState(
         term, vote, incarnation, cluster_id, members, bool(joined), no_vote_through, member_since,
-        address.decode(), voters, split_ids(earlier), _STANDINGS[standing], candidacy, successor,
+        address.decode(), voters, split_ids(earlier), _DATA_STATES[data_state], candidacy, successor,
         tuple(map(LogEnd._make, _LOG_END.iter_unpack(inherited))), LogEnd(*_LOG_END.unpack(aside)) if aside else None,
     )  # fmt: skip
 

@@ -72,7 +72,7 @@ class Storage:
     def discarding(self) -> dict[str, Any]:
         """Return the changes of the meta file after which the directory is empty when it is next opened."""
         is_kept = self.meta.formed and self.disk is not None
-        return {"standing": "discarded", "set_aside": self.log_end if is_kept else self.meta.set_aside}
+        return {"data_state": "discarded", "set_aside": self.log_end if is_kept else self.meta.set_aside}
 
     def close(self) -> None:
         """Write buffered records, close the files and unlock the directory. Pending callbacks are never called.
@@ -176,7 +176,7 @@ def _explain(error: OSError, directory: str, file: str = "") -> CoordinationErro
 
 def _open_files(env: Env, disk: Disk, directory: str, synced: bool, segment_bytes: int) -> Storage:
     state = _read_state(disk)
-    if state is not None and state.standing == "discarded":
+    if state is not None and state.data_state == "discarded":
         if state.formed:
             _set_aside(disk, state)
         for name in _data_files(disk):
@@ -246,7 +246,7 @@ def _set_aside(disk: Disk, state: PersistentState) -> None:
     """Move the log and the snapshots into ``SET_ASIDE``, replacing its contents. This is repeated after a crash."""
     path = f"{SET_ASIDE}/{meta_file.NAME}"
     cluster_id = state.set_aside.cluster_id if state.set_aside else state.cluster_id
-    content = meta_file.encode(replace(state, standing="left", cluster_id=cluster_id))
+    content = meta_file.encode(replace(state, data_state="left", cluster_id=cluster_id))
     if not disk.exists(path) or disk.read(path) != content:
         disk.empty_subdirectory(SET_ASIDE)
     with closing(disk.open(path, create=True)) as file:
@@ -257,7 +257,7 @@ def _set_aside(disk: Disk, state: PersistentState) -> None:
         disk.rename(name, f"{SET_ASIDE}/{name}")
     disk.sync_directory()
     # The mark stays until the new journal exists, which must not be taken for more data to set aside.
-    meta_file.write(disk, meta_file.encode(replace(state.without_data(), standing="discarded")))
+    meta_file.write(disk, meta_file.encode(replace(state.without_data(), data_state="discarded")))
 
 
 def _data_files(disk: Disk) -> list[str]:

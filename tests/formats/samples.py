@@ -174,7 +174,7 @@ async def data_directory(env: FixedEnv) -> dict[str, Any]:
         storage.meta.save(
             term=2, voted_for="a:1", cluster_id=ID, formed={"a:1": ID}, joined=True, no_vote_through=1, member_since=1
         )
-        storage.meta.save(address="a:1", voters=3, predecessors=(ID,), standing="left")
+        storage.meta.save(address="a:1", voters=3, predecessors=(ID,), data_state="left")
         storage.meta.save(candidacy=ID, successor=ID, inherited=[(ID, 1, 2)], set_aside=(ID, 3, 4))
         storage.journal.add(b"command", 1, 2)
         saved = asyncio.get_running_loop().create_future()

@@ -77,7 +77,7 @@ class Machine:
     def can_vote(self) -> bool:
         """Whether the machine has data with which it may vote at its current address."""
         saved = self.saved
-        return saved.joined and saved.standing == "active" and saved.address == self.address
+        return saved.joined and saved.data_state == "active" and saved.address == self.address
 
     @property
     def is_ready(self) -> bool:

@@ -211,7 +211,7 @@ def _in_newest_list(own: MemberChanges, name: str) -> bool:
 
 
 def _ignore_move(original: Any) -> property:
-    return property(lambda own: original.fget(own) and not (own.is_placed and own.meta.standing == "active"))
+    return property(lambda own: original.fget(own) and not (own.is_placed and own.meta.data_state == "active"))
 
 
 POLICIES = {

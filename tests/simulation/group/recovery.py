@@ -34,7 +34,7 @@ async def _interrupted_recovery(world: World) -> None:
     if rng.random() < 0.5:
         machine.drive.trigger, machine.drive.fuse = "meta", rng.randrange(60)
     else:
-        await world.reaches(lambda: any(each.saved.standing == "left" for each in world.machines), 5.0, poll_s=0.005)
+        await world.reaches(lambda: any(each.saved.data_state == "left" for each in world.machines), 5.0, poll_s=0.005)
         await world.sleep(0.0, rng.choice([0.01, 0.2]))
         command.cancel()
     with suppress(CoordinationError, asyncio.CancelledError):

@@ -240,7 +240,7 @@ async def moved_minority(world: World) -> None:
     _separate(world, [one], [other])
     start(world.machines)
     await world.sleep(STALL_S)
-    world.require(moved.saved.standing == "active", "a voter left although a majority had not moved")
+    world.require(moved.saved.data_state == "active", "a voter left although a majority had not moved")
     world.network.heal()
     await finish(world, reboots=0)
 

@@ -150,7 +150,7 @@ class World(SimWorld):
             replica, saved = machine.replica, machine.saved
             lines.append(
                 f"{machine}: group={saved.cluster_id.hex()[:6]} joined={saved.joined} as={saved.address} "
-                f"{saved.standing}, {'down' if replica is None else replica.problem() or 'ready'}"
+                f"{saved.data_state}, {'down' if replica is None else replica.problem() or 'ready'}"
             )
         return "\n".join(lines)
 
