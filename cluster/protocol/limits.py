@@ -61,7 +61,7 @@ WAITERS_MAX_BYTES: Final = 64 << 20
 # The maximum total size of rejected acquisitions whose replies are queued behind earlier operations.
 REFUSALS_QUEUED_MAX_BYTES: Final = 16 << 20
 # The maximum number of lease lookups for all queued ACQUIRE_ALL operations. This many take a node about 30 ms.
-SET_LOOKS_QUEUED_MAX: Final = 1 << 20
+SET_LOOKUPS_QUEUED_MAX: Final = 1 << 20
 # If this many sessions expire together, each node needs about 80 ms to remove them in one batch.
 SESSIONS_SERVED_MAX: Final = 100_000
 # A client opens one session for each lease time that it uses with auto_extend.

@@ -15,7 +15,7 @@ from tenure.cluster.protocol.limits import (
     REQUESTS_QUEUED_MAX,
     SESSIONS_PER_CONNECTION_MAX,
     SESSIONS_SERVED_MAX,
-    SET_LOOKS_QUEUED_MAX,
+    SET_LOOKUPS_QUEUED_MAX,
     WAITERS_LISTED_MAX,
     WAITERS_SHOWN_MAX,
 )
@@ -202,8 +202,8 @@ class RequestHandler(RequestHandlerFields):
                 # Limit the queued work, because the table checks every holder of every requested lock before it rejects
                 # ACQUIRE_ALL, and one batch could refer to a thousand locks with many holders each.
                 to_check = sum(map(context.table.chain_length, names))
-                if self._leases_to_check and self._leases_to_check + to_check > SET_LOOKS_QUEUED_MAX:
-                    return replies.overloaded("SET_LOOKS_QUEUED_MAX")
+                if self._leases_to_check and self._leases_to_check + to_check > SET_LOOKUPS_QUEUED_MAX:
+                    return replies.overloaded("SET_LOOKUPS_QUEUED_MAX")
                 self._leases_to_check += to_check
         number = client.number
 

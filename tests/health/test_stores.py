@@ -40,14 +40,14 @@ def test_an_outage_is_followed_by_an_incident(tmp_path: Path) -> None:
 
 
 @pytest.fixture
-def await_look(monkeypatch: pytest.MonkeyPatch) -> Callable[[tenure.Coordinator], None]:
-    """Return a function that keeps a coordinator busy until it has looked for records again."""
+def await_scan(monkeypatch: pytest.MonkeyPatch) -> Callable[[tenure.Coordinator], None]:
+    """Return a function that keeps a coordinator busy until it has scanned for records again."""
     began: list[float] = []
-    look = Grace.look_for_records
+    scan = Grace.scan_for_records
 
     def noted(grace: Grace) -> Rule[None]:
         now = time.monotonic()
-        yield from look(grace)
+        yield from scan(grace)
         began.append(now)
 
     def wait(coordinator: tenure.Coordinator) -> None:
@@ -55,24 +55,24 @@ def await_look(monkeypatch: pytest.MonkeyPatch) -> Callable[[tenure.Coordinator]
         eventually(lambda: coordinator.state("consumer") and any(each > now for each in began), WITHIN_S)
 
     monkeypatch.setattr("tenure.stores.monitor.REFRESH_S", 0.1)
-    monkeypatch.setattr(Grace, "look_for_records", noted)
+    monkeypatch.setattr(Grace, "scan_for_records", noted)
     return wait
 
 
 @pytest.mark.shows("P16")
 @pytest.mark.parametrize("is_idle", [False, True])
 def test_lost_record_of_a_process_that_has_exited_is_reported(
-    is_idle: bool, await_look: Callable[[tenure.Coordinator], None], monkeypatch: pytest.MonkeyPatch
+    is_idle: bool, await_scan: Callable[[tenure.Coordinator], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with Redis().running() as server, tenure.connect(url := f"{server.url}?grace=1", timeout=30) as survivor:
         assert survivor.acquire("consumer", wait_time=WITHIN_S)
-        await_look(survivor)
+        await_scan(survivor)
         with tenure.connect(url, timeout=30) as script:
             script.records.put("cursor", b"42")
         if is_idle:
-            monkeypatch.setattr("tenure.stores.rules.grace.LOOK_COUNTS_S", 0.0)
+            monkeypatch.setattr("tenure.stores.rules.grace.SCAN_VALID_S", 0.0)
         else:
-            await_look(survivor)
+            await_scan(survivor)
         server.stop()
         server.start()
         assert decided_losses(survivor)
@@ -82,14 +82,14 @@ def test_lost_record_of_a_process_that_has_exited_is_reported(
 @pytest.mark.shows("P16")
 @pytest.mark.parametrize("persistent", ["yes", "no"])
 def test_a_restart_needs_no_answer_without_records(
-    persistent: str, await_look: Callable[[tenure.Coordinator], None]
+    persistent: str, await_scan: Callable[[tenure.Coordinator], None]
 ) -> None:
     with Redis(f"appendonly {persistent}", "appendfsync always").running() as server:
         url = f"{server.url}?grace=1"
         with tenure.connect(url, timeout=30) as coordinator, tenure.LeaderLatch(coordinator, "consumer") as latch:
             eventually(lambda: latch.is_leader and list(coordinator.records.list(ELECTION_RECORDS)), WITHIN_S)
             declare_restore(coordinator.jobs)
-            await_look(coordinator)
+            await_scan(coordinator)
             server.stop()
             server.start()
             assert decided_losses(coordinator)
@@ -136,11 +136,11 @@ def ticking(coordinator: tenure.Coordinator, kind: str, tick: Callable[[], objec
 @pytest.mark.shows("Q9")
 @pytest.mark.parametrize("kind", ["scheduled", "apscheduler"])
 def test_schedules_need_no_answer_unless_a_pause_was_lost(
-    kind: str, await_look: Callable[[tenure.Coordinator], None], caplog: pytest.LogCaptureFixture
+    kind: str, await_scan: Callable[[tenure.Coordinator], None], caplog: pytest.LogCaptureFixture
 ) -> None:
     def restart_empty() -> None:
         for _ in range(3):
-            await_look(coordinator)
+            await_scan(coordinator)
         before = decided_losses(coordinator)
         server.stop()
         server.start()

@@ -173,7 +173,7 @@ def _evaluate(result: SoakResult, workers: list[WorkerProcess], stores: dict[str
     result.history = merged(event_logs(workers), stores["fenced"].events)
     result.violations += check(result.history)
     result.grants = sum(_grants(member) for member in workers)
-    result.lease_checks = sum(event["kind"] == "look" for event in result.history)
+    result.lease_checks = sum(event["kind"] == "check" for event in result.history)
     result.increments = sum(event["took"] for event in stores["fenced"].events)
     result.refused = len(stores["fenced"].events) - result.increments
     result.lost = len(lost_increments(stores["plain"].events))

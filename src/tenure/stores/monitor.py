@@ -39,7 +39,7 @@ class Monitor:
     def _refresh_in_background(self) -> Rule[None]:
         yield from self.refresh()
         if self._refresh_at != float("inf"):
-            yield from self._holding.rules.grace.look_for_records()
+            yield from self._holding.rules.grace.scan_for_records()
 
     def refresh(self) -> Rule[None]:
         if (promises := (yield Refresh())) is None:

@@ -51,7 +51,7 @@ class EventLog(Recorder):
         left = lease.remaining()
         if boot_clock() - at <= CHECK_DURATION_MAX_S:
             self.events.append(
-                {"at": at, "kind": "look", "process": process, "token": lease.token, "held": held, "left": left}
+                {"at": at, "kind": "check", "process": process, "token": lease.token, "held": held, "left": left}
             )
         return held
 

@@ -182,7 +182,7 @@ def test_deferred_rejections_get_reply_on_stepdown(monkeypatch: pytest.MonkeyPat
 @pytest.mark.shows("G5")
 def test_cost_of_queued_acquire_all_requests_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """Rejecting a request for 64 full leader groups takes 2 ms, and 3,000 such requests would fit in one batch."""
-    monkeypatch.setattr("tenure.cluster.server.requests.SET_LOOKS_QUEUED_MAX", 100)
+    monkeypatch.setattr("tenure.cluster.server.requests.SET_LOOKUPS_QUEUED_MAX", 100)
 
     async def scenario(node: LocalNode) -> None:
         greedy = await RawClient().open(node, b"G" * 16)
@@ -196,7 +196,7 @@ def test_cost_of_queued_acquire_all_requests_is_bounded(monkeypatch: pytest.Monk
         numbers = greedy.send(*many)
         await until(lambda: numbers[-1] in greedy.answers)
         assert [number in greedy.answers for number in numbers] == [False, False, True, True, True]
-        assert greedy.answers[numbers[-1]] == [int(Status.OVERLOADED), "SET_LOOKS_QUEUED_MAX"]
+        assert greedy.answers[numbers[-1]] == [int(Status.OVERLOADED), "SET_LOOKUPS_QUEUED_MAX"]
         await commit_until(commit, lambda: all(number in greedy.answers for number in numbers))
         assert [greedy.answers[number][0] for number in numbers[:2]] == [Status.HELD] * 2
         asked = greedy.send(many[0])[0]

@@ -96,7 +96,7 @@ def read_holds(calls: dict[int, Call], events: Iterable[Record]) -> tuple[dict[i
                 name, slot, token, call.process, call.began, call.ended, call.about.get("max_leaders", 1)
             )
     for event in events:
-        if event["kind"] == "look" and event["token"] in holds:
+        if event["kind"] == "check" and event["token"] in holds:
             hold = holds[event["token"]]
             hold.lease_checks.append((event["at"], event["held"], event["left"]))
             if event["held"]:

@@ -8,7 +8,7 @@ time ``at`` in seconds, and is one of these kinds:
 - ``return`` has ``id`` and a ``result``: ``ok``, ``no`` (refused), ``fail`` (definitely not applied) or ``unknown``. A
   successful acquire has ``grants``, a list of ``[name, slot, token]``, and a successful read has ``slots``, a list of
   ``[slot, token]``. A call that never returns counts as unknown.
-- ``look`` is a holder checking its lease. It has ``process``, ``token``, ``held`` and the remaining seconds ``left``.
+- ``check`` is a holder checking its lease. It has ``process``, ``token``, ``held`` and the remaining seconds ``left``.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class Recorder:
 
     def check_lease(self, process: str, token: int, held: bool, left: float) -> None:
         self.events.append(
-            {"at": self._clock(), "kind": "look", "process": process, "token": token, "held": held, "left": left}
+            {"at": self._clock(), "kind": "check", "process": process, "token": token, "held": held, "left": left}
         )
 
 

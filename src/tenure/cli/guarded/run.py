@@ -109,7 +109,7 @@ FIRST_PAUSE_S: Final = 1.0
 LONGEST_PAUSE_S: Final = 30.0
 RETRY_S: Final = 1.0
 # How often a standby looks up who leads, which it only needs for its log.
-LOOK_S: Final = 2.0
+LEADER_POLL_S: Final = 2.0
 
 
 def declare(parser: Parser) -> None:
@@ -291,7 +291,7 @@ class Runner:
 
         news = News()
         while True:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(LEADER_POLL_S)
             try:
                 holders = await read_holders(self._coordinator._requests("state"), self._name)
             except CoordinationError:

@@ -28,8 +28,8 @@ _Needs = Literal["description"] | Evidence | None
 ``"description"`` means the details of the last crash or failover. An ``Evidence`` means the current state of the keys
 that this process wrote just before that event.
 """
-# A process vouches that there were no records only if it has looked this shortly before the outage.
-LOOK_COUNTS_S: Final = 30.0
+# A process vouches that there were no records only if it has scanned for them this shortly before the outage.
+SCAN_VALID_S: Final = 30.0
 
 
 def _cause(before: RootBody, info: EpochInfo) -> Cause:
@@ -60,9 +60,9 @@ class Grace:
         self.cleared: str | None = None
         # When this process last found no record of the application.
         self._without_records_at = float("-inf")
-        # Where the next look for records continues, and whether the looks have covered all of them once.
-        self._look_cursor: object | None = None
-        self._has_looked_at_all = False
+        # Where the next scan for records continues, and whether the scans have covered all of them once.
+        self._scan_cursor: object | None = None
+        self._has_scanned_all = False
         self._durability = durability
         self._recorded_durability: Durability | None = None
         # The known data losses, and the value of ``Documents.epoch_changes`` at which that list was complete.
@@ -146,7 +146,7 @@ class Grace:
             yield from self._documents.read(ROOT)
             yield from self._record_epoch(skip=False)
 
-    def look_for_records(self) -> Rule[None]:
+    def scan_for_records(self) -> Rule[None]:
         """Find out whether the application has records, because their writer may be gone when they are lost.
 
         Each call reads one page, because schedules can have many records of their own.
@@ -155,16 +155,16 @@ class Grace:
         epoch = self.cleared
         if not epoch or epoch != documents.epoch or documents.records.has_seen_data:
             return
-        cursor, self._look_cursor = self._look_cursor, None
-        found, self._look_cursor = yield from documents.scan(RECORDS, cursor)
+        cursor, self._scan_cursor = self._scan_cursor, None
+        found, self._scan_cursor = yield from documents.scan(RECORDS, cursor)
         for key, seen in found.items():
             try:
                 documents.records.notice(key, decode(RecordBody, key, seen.value))
             except ProtocolError:
                 documents.records.has_seen_data = True
         if epoch == documents.epoch:
-            self._has_looked_at_all |= self._look_cursor is None
-            if self._has_looked_at_all:
+            self._has_scanned_all |= self._scan_cursor is None
+            if self._has_scanned_all:
                 self._without_records_at = documents.clock()
 
     def _must_record(self, durability: Durability) -> bool:
@@ -211,7 +211,7 @@ class Grace:
         losses.report_emptied(root, self.root.created)
         if documents.records.has_seen_data or documents.records.paused:
             losses.report_records(root, self._known[1], existed=True)
-        elif any(each.outage_at - self._without_records_at <= LOOK_COUNTS_S for each in documents.write_log.evidence):
+        elif any(each.outage_at - self._without_records_at <= SCAN_VALID_S for each in documents.write_log.evidence):
             losses.report_records(root, self._known[1], existed=False)
         for evidence in documents.write_log.evidence:
             if not losses.apply_evidence(root, evidence):
