@@ -6,8 +6,8 @@ the same one. A replica also keeps asking those that it found earlier. Whoever a
 about the group that may have come of it, even if discovery has since changed its answer, or gives only a part of it.
 
 If many replicas all asked each other, the cost would grow with the square of their number. Beyond ``ASK_ALL_UP_TO``,
-the digest therefore covers only addresses, which a replica has from discovery, and the founders follow from those
-addresses. Only the founders ask everybody, and check the digests as before. The others ask just the founders.
+the digest therefore covers only addresses, which a replica has from discovery, and the bootstrap nodes follow from
+those addresses. Only the bootstrap nodes ask everybody, and check the digests as before. The others ask just them.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from tenure.runtime.errors import CoordinationError, Unavailable
 from tenure.runtime.text import program
 
 ASK_ALL_UP_TO: Final = 16
-"""Up to this many replicas all ask each other, so that the founders can be chosen by their zones and ages."""
+"""Up to this many replicas all ask each other, so that the bootstrap nodes can be chosen by their zones and ages."""
 
 
 class PollResult(NamedTuple):
@@ -71,15 +71,15 @@ class FormingDecision(NamedTuple):
 
     Attributes:
         adopt: a replica of a group that has a leader. This replica is to use that group if the leader accepts it.
-        formed: the founders and their incarnations, if one of them has already formed the group with this replica.
-        founders: the first voters of a new group, once this has been the decision for a while.
+        formed: the bootstrap nodes and their incarnations, if one has already formed the group with this replica.
+        bootstrap_nodes: the first voters of a new group, once this has been the decision for a while.
         waiting: why none of these is possible yet.
         sees: the digest to publish.
     """
 
     adopt: Report | None = None
     formed: tuple[tuple[str, bytes], ...] = ()
-    founders: tuple[str, ...] = ()
+    bootstrap_nodes: tuple[str, ...] = ()
     waiting: CoordinationError | None = None
     sees: bytes = b""
 
@@ -117,11 +117,11 @@ def decide(me: Report, poll: PollResult) -> FormingDecision:
             return FormingDecision(waiting=refused or _left_to(first, poll), sees=sees)
     if waiting := refused or _incomplete(me, poll, found) or _disagreement(me, reports, sees):
         return FormingDecision(waiting=waiting, sees=sees)
-    return FormingDecision(founders=_founders(eligible.values(), me.wanted_voters), sees=sees)
+    return FormingDecision(bootstrap_nodes=_bootstrap_nodes(eligible.values(), me.wanted_voters), sees=sees)
 
 
 def first_in_line(poll: PollResult, count: int) -> list[str]:
-    """Return the addresses of the ``count`` replicas that ask everybody, and found the group, if there are many.
+    """Return the addresses of the ``count`` replicas that ask everybody, and bootstrap the group, if there are many.
 
     The order is that of a checksum, because neighboring addresses are often on the same machine. A vacant address and a
     replica's second address are skipped, so the result is only final once all of its addresses have been asked.
@@ -236,7 +236,7 @@ def _disagreement(me: Report, reports: Iterable[Report], sees: bytes) -> Coordin
     return None
 
 
-def _founders(reports: Iterable[Report], count: int) -> tuple[str, ...]:
+def _bootstrap_nodes(reports: Iterable[Report], count: int) -> tuple[str, ...]:
     spares = [Spare(report.address, report.zone, report.started_at) for report in reports]
     chosen: list[Spare] = []
     while len(chosen) < count and (spare := best_spare(spares, [each.zone for each in chosen])):

@@ -104,7 +104,7 @@ def holders_of(me: Report, others: Iterable[Report]) -> list[Report]:
 def _in_same_group(me: Report, other: Report) -> bool:
     if me.cluster_id and other.cluster_id:
         return me.cluster_id == other.cluster_id
-    # A founder may have stopped before it learned the id.
+    # A bootstrap node may have stopped before it learned the id.
     return not me.has_data or (me.data_of, me.incarnation) in other.founders
 
 

@@ -58,7 +58,7 @@ class Report(NamedTuple):
         has_data: it has been a voter, or was restored from a backup, and still has that data.
         passive: it keeps that data without voting, because its address changed or it left for a recovery.
         position: the term and index of its last log entry.
-        founders: the incarnation of each replica with which it formed the group, by address.
+        founders: the incarnation of each bootstrap node with which it formed the group, by address.
         sees: while it looks for a group, a digest of the replicas that it has found.
         found_no_group: it has asked all of those, and none can have a group.
         closing: its last process is closing.

@@ -37,8 +37,8 @@ class MemberList:
     """A sorted list of members, the index of its log entry, and the id of the request that caused it, if any.
 
     ``voters`` is the number of members that a managed group tries to keep, or 0 for a static group. A managed group
-    also records the ``incarnations`` of all members but its founders, because addresses are reused. Only a recovery
-    reads them.
+    also records the ``incarnations`` of all members but its bootstrap nodes, because addresses are reused. Only a
+    recovery reads them.
     """
 
     index: int

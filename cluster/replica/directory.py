@@ -25,7 +25,7 @@ class ReplicaPhase(enum.Enum):
 
     STATIC = "its members come from its settings, and change only by command"
     SEARCHING = "it has never seen a group, and looks for one"
-    FOUNDING = "it has committed to forming a group with certain replicas"
+    BOOTSTRAPPING = "it has committed to forming a group with certain replicas"
     SPARE = "it knows its group, and its node is empty until a leader dials it"
     VOTER = "it has the data of a member"
     PASSIVE = "its data must not vote, so its node runs on an empty storage in memory and accepts no peers"
@@ -37,7 +37,7 @@ class DataDirectory:
     Attributes:
         address: the address to advertise. It is the wildcard address until discovery has given an answer.
         listen: the address on which the node listens.
-        founders: the replicas with which this one last tried to form a group.
+        bootstrap_nodes: the replicas with which this one last tried to form a group.
     """
 
     storage: Storage
@@ -47,7 +47,7 @@ class DataDirectory:
         self._config = config
         self.address = config.advertise or config.listen
         self.listen = config.listen
-        self.founders: tuple[str, ...] = ()
+        self.bootstrap_nodes: tuple[str, ...] = ()
 
     async def open(self) -> None:
         """Read the directory on another thread, because the event loop also renews this process's leases."""
@@ -93,7 +93,7 @@ class DataDirectory:
         """Save the address under which the node will get its data.
 
         A directory without a log that was used at another address may be one of several copies, as in a container
-        image, so it gets a new identity. A founder keeps its own, because it can only resume at the same address.
+        image, so it gets a new identity. A bootstrap node keeps its own, as it can only resume at the same address.
         """
         address = str(self.address)
         if address != self.meta.address and self.storage.empty and not self.has_data:
@@ -128,7 +128,7 @@ class DataDirectory:
     @property
     def phase(self) -> ReplicaPhase:
         if self.is_managed and not (self.meta.cluster_id or self.has_data):
-            return ReplicaPhase.FOUNDING if self.founders else ReplicaPhase.SEARCHING
+            return ReplicaPhase.BOOTSTRAPPING if self.bootstrap_nodes else ReplicaPhase.SEARCHING
         if self.is_passive:
             return ReplicaPhase.PASSIVE
         if not self.is_managed:
@@ -170,5 +170,5 @@ class DataDirectory:
         config = replace(self._config, listen=self.listen, advertise=self.address, passive=self.is_passive)
         if not self.is_managed:
             return replace(config, forms=self.meta.is_restored or not (self.meta.cluster_id or config.cluster_id))
-        peers = self.founders if self.phase is ReplicaPhase.FOUNDING else ()
+        peers = self.bootstrap_nodes if self.phase is ReplicaPhase.BOOTSTRAPPING else ()
         return replace(config, peers=peers, single=False, forms=bool(peers))

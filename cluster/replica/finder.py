@@ -35,9 +35,9 @@ RESAMPLE_S: Final = 4.0
 SEARCH_CONCURRENCY: Final = 3
 """How many replicas a search asks at a time. If all ask all at once, answers time out and forming starts over."""
 BACK_OFF_FACTOR: Final = 8.0
-"""One of many replicas pauses for up to this many times as long as its search took, to spare slow founders."""
+"""One of many replicas pauses for up to this many times as long as its search took, to spare slow bootstrap nodes."""
 BACK_OFF_MAX_S: Final = 10.0
-"""The founders need every replica's agreement, so one long pause delays them all."""
+"""The bootstrap nodes need every replica's agreement, so one long pause delays them all."""
 REMEMBERED_MAX: Final = 1024
 SECOND_GROUP_S: Final = 15.0
 """A second group is reported until it has not been seen for this long."""
@@ -220,7 +220,7 @@ class ReplicaFinder:
         """Add the answers of those addresses that have not been asked yet."""
         new = await self._ask_a_few_at_a_time(me, [address for address in addresses if address not in answers], enough)
         answers.update(new)
-        # A founder restarts its node when it commits to an attempt, which must not make the others start over.
+        # A bootstrap node restarts when it commits to an attempt, which must not make the others start over.
         failed = [address for address in self._answered if isinstance(new.get(address), OSError)]
         if failed and not self._result_of(answers).led:
             await sleep(self._env, RESTART_S)

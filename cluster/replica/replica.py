@@ -44,7 +44,7 @@ logger = logs.Logger(__name__)
 FORM_AFTER_S: Final = 2.0
 """How long there must be no sign of a group before the replica acts on that."""
 ABANDON_AFTER_S: Final = 5.0
-"""How long a founder keeps to its attempt after the conditions for it have ended."""
+"""How long a bootstrap node keeps to its attempt after the conditions for it have ended."""
 POLL_S: Final = 0.5
 POLL_AGAIN_S: Final = 5.0
 """The interval between two polls of other replicas while the leader responds."""
@@ -192,8 +192,8 @@ class Replica(NodeOwner):
             match self.directory.phase:
                 case ReplicaPhase.SEARCHING:
                     await self._search()
-                case ReplicaPhase.FOUNDING:
-                    await self._found()
+                case ReplicaPhase.BOOTSTRAPPING:
+                    await self._bootstrap()
                 case ReplicaPhase.SPARE:
                     await self._watch_as_spare()
                 case ReplicaPhase.VOTER:
@@ -211,23 +211,23 @@ class Replica(NodeOwner):
         if decision is None:
             return
         self._sees = decision.sees
-        is_founder = self.address in decision.founders
-        if self._same_decision.lasts(decision if is_founder else None, FORM_AFTER_S):
-            logger.info("replica.forming node=%s founders=%s", self.address, ",".join(decision.founders))
-            self.directory.founders = decision.founders
+        is_bootstrap_node = self.address in decision.bootstrap_nodes
+        if self._same_decision.lasts(decision if is_bootstrap_node else None, FORM_AFTER_S):
+            logger.info("replica.forming node=%s bootstrap_nodes=%s", self.address, ",".join(decision.bootstrap_nodes))
+            self.directory.bootstrap_nodes = decision.bootstrap_nodes
             self.update(restart=True, data_state="active", voters=self.config.voters)
         elif self._finder.back_off_s:
             await sleep(self.env, self._finder.back_off_s)
 
-    async def _found(self) -> None:
-        """Watch the node form the group with the other founders, and give that up if the conditions have ended."""
+    async def _bootstrap(self) -> None:
+        """Watch the node form the group with the other bootstrap nodes, and give up if the conditions have ended."""
         decision = await self._join_or_decide()
         if decision is None:
             return
-        has_changed = (decision.founders, decision.sees) != (self.directory.founders, self._sees)
+        has_changed = (decision.bootstrap_nodes, decision.sees) != (self.directory.bootstrap_nodes, self._sees)
         if self._same_decision.lasts(has_changed, ABANDON_AFTER_S):
             logger.info("replica.forming_abandoned node=%s", self.address)
-            self.directory.founders = ()
+            self.directory.bootstrap_nodes = ()
             self.update(restart=True, voters=0)
 
     async def _watch_as_spare(self) -> None:
@@ -318,13 +318,13 @@ class Replica(NodeOwner):
         if self._no_group.lasts(has_nothing_to_protect, FORM_AFTER_S):
             self._let_rollout_continue()
         if decision.adopt is not None:
-            # Founders that cannot see this group must not rely on this replica's earlier agreement.
+            # Bootstrap nodes that cannot see this group must not rely on this replica's earlier agreement.
             self._sees = b""
             await self._apply(decision.adopt, poll.led[decision.adopt.cluster_id])
             return None
         self._wait(decision.waiting)
         if decision.formed:
-            # Another founder has formed the group with this replica. The remaining founders may be gone.
+            # Another bootstrap node has formed the group with this replica. The remaining ones may be gone.
             formed = dict(decision.formed)
             logger.info("raft.formed node=%s members=%s", self.address, ",".join(sorted(formed)))
             self.update(restart=True, formed=formed, joined=True, voters=len(formed))
@@ -339,7 +339,7 @@ class Replica(NodeOwner):
 
     async def _is_still_searching(self) -> bool:
         await self.running()
-        return self.directory.phase in (ReplicaPhase.SEARCHING, ReplicaPhase.FOUNDING)
+        return self.directory.phase in (ReplicaPhase.SEARCHING, ReplicaPhase.BOOTSTRAPPING)
 
     def _adopt(self, group: Report, leader: str) -> None:
         """Become a spare of the group of another replica, and set aside any data from before."""
@@ -562,7 +562,7 @@ class Replica(NodeOwner):
             return node.problem()
         if known := self.directory.mismatch() or self._waiting:
             return known
-        if phase in (ReplicaPhase.FOUNDING, ReplicaPhase.VOTER):
+        if phase in (ReplicaPhase.BOOTSTRAPPING, ReplicaPhase.VOTER):
             return node.problem() or Unavailable("the Raft leader has not responded yet", "try again")
         if phase is ReplicaPhase.SEARCHING:
             return Unavailable("no Raft leader was found yet", "this replica is still asking the others")
@@ -600,7 +600,7 @@ class Replica(NodeOwner):
         if last is not None and last.may_stop and (last.status.term >= node.raft.term or not node.leader()):
             return "permitted"
         # Data that cannot vote is still needed while the group moves to new addresses.
-        is_needed = self.meta.joined or self.directory.phase is ReplicaPhase.FOUNDING
+        is_needed = self.meta.joined or self.directory.phase is ReplicaPhase.BOOTSTRAPPING
         return "" if is_needed or self.view is not None else "not_voting"
 
     def close(self) -> None:
@@ -731,7 +731,7 @@ class Replica(NodeOwner):
                 status = status._replace(**view.status._asdict())._replace(role=role, has_quorum=self.view is not None)
                 if not status.has_quorum:
                     status = status._replace(leader=None, members=tuple(map(_out_of_date, status.members)))
-            elif phase not in (ReplicaPhase.STATIC, ReplicaPhase.FOUNDING):
+            elif phase not in (ReplicaPhase.STATIC, ReplicaPhase.BOOTSTRAPPING):
                 status = status._replace(role=role, members=(), cluster_id=self.meta.cluster_id.hex())
         problem = None if status.has_quorum else self.problem()
         return status._replace(report=self.report(), problem=str(problem or ""), second_group=self.second_group)

@@ -1,4 +1,4 @@
-"""A replica's side of a recovery: leaving the old group, and founding the new one.
+"""A replica's side of a recovery: leaving the old group, and bootstrapping the new one.
 
 A recovery starts by itself if it cannot lose anything, as ``group.succession`` decides. Otherwise it takes
 ``tenure recover --connect``.
@@ -196,7 +196,7 @@ class Survivor:
             logger.warning("replica.recovered node=%s cluster_id=%s empty=%s", me.address, new.cluster_id.hex(), empty)
             self._owner.update(**changes, predecessors=split_ids(earlier), inherited=())
 
-    # Founding the new group, whose only member is this replica. It then adds the others as voters.
+    # Bootstrapping the new group, whose only member is this replica. It then adds the others as voters.
 
     def _reader(self, me: Report, empty: bool) -> Callable[[], Backup]:
         """Return a function for another thread that gives the replica's state, positioned after its whole log."""

@@ -112,13 +112,13 @@ def test_an_address_with_a_default_directory_comes_first(stack: ExitStack, peers
 
 def test_data_that_was_written_with_listen_never_gets_another_address(stack: ExitStack, peers: list[str]) -> None:
     formed = {peer: peer.encode() for peer in peers}
-    for directory, incarnation in (("founder", formed[peers[1]]), ("added", b"later")):
+    for directory, incarnation in (("original", formed[peers[1]]), ("added", b"later")):
         Path(directory).mkdir()
         state = meta.PersistentState(incarnation=incarnation, formed=formed, joined=True)
         Path(directory, meta.NAME).write_bytes(meta.encode(state))
-    assert choose(stack, peers, data_dir="founder").address == peers[1]
+    assert choose(stack, peers, data_dir="original").address == peers[1]
     with pytest.raises(tenure.UsageError, match=f"belongs to {peers[1]}, which is in use"):
-        choose(stack, peers, data_dir="founder")
+        choose(stack, peers, data_dir="original")
     with pytest.raises(tenure.UsageError, match="could belong to any of them"):
         choose(stack, peers, data_dir="added")
 
@@ -145,7 +145,7 @@ def test_directories_keep_their_addresses_when_nodes_restart_in_another_order(st
     with tenure.connect(peers, timeout=WITHIN_S) as client:
         client.records.put("kept", b"yes")
         eventually(lambda: all(each.voter for each in client.members.list()), WITHIN_S, "all three have joined")
-    # The third node gets a new disk, which is not among those of the founders.
+    # The third node gets a new disk, which is not among those of the bootstrap nodes.
     nodes[third].kill()
     nodes[third].wait()
     shutil.rmtree(third)

@@ -211,7 +211,7 @@ def test_changes_require_the_admin_role_and_a_valid_address(tmp_path: Path) -> N
 
 
 @pytest.mark.shows("I1")
-def test_wiped_founder_does_not_start_a_second_group(tmp_path: Path) -> None:
+def test_wiped_bootstrap_node_does_not_start_a_second_group(tmp_path: Path) -> None:
     """The first node is restarted with its original --single option after losing its data."""
     with NodeGroup(tmp_path, 1, OPTIONS) as group:
         for _ in range(2):

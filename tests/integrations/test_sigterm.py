@@ -182,23 +182,25 @@ def test_granian_with_wsgi_stops_the_work_after_its_streams(tmp_path: Path, stac
 @pytest.mark.shows("N20")
 def test_vote_moves_while_a_stream_is_open(tmp_path: Path, stack: ExitStack) -> None:
     port, *ports = free_ports(5)
-    *founders, spare = addresses = [f"127.0.0.1:{each}" for each in ports]
+    *bootstrap_nodes, spare = addresses = [f"127.0.0.1:{each}" for each in ports]
 
     def join(address: str) -> tenure.Coordinator:
-        joined = tenure.join(address, discover=founders, data_dir=str(tmp_path / address[-5:]), ready_timeout=0)
+        joined = tenure.join(address, discover=bootstrap_nodes, data_dir=str(tmp_path / address[-5:]), ready_timeout=0)
         stack.callback(joined.close, limit=0)
         return joined
 
     def voters() -> set[str]:
         return {each.node_id for each in client.members.list(timeout=WITHIN_S) if each.voter}
 
-    with Servers(tmp_path, FILES, TENURE_LISTEN=founders[0], TENURE_DISCOVER=",".join(founders)) as servers:
+    with Servers(
+        tmp_path, FILES, TENURE_LISTEN=bootstrap_nodes[0], TENURE_DISCOVER=",".join(bootstrap_nodes)
+    ) as servers:
         server = servers.start(UVICORN_WORKERS.format(port=port))
         stream = open_stream(stack, port)
-        client = join(founders[1])
-        join(founders[2])
+        client = join(bootstrap_nodes[1])
+        join(bootstrap_nodes[2])
         servers.wait_for("work began")
-        eventually(lambda: voters() == set(founders), WITHIN_S, "the group has formed")
+        eventually(lambda: voters() == set(bootstrap_nodes), WITHIN_S, "the group has formed")
         eventually(join(spare).rollout_ready, WITHIN_S, "the spare is ready")
         server.terminate()
         eventually(lambda: voters() == set(addresses[1:]), WITHIN_S, "the vote has moved")

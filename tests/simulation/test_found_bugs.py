@@ -15,7 +15,7 @@ FOUND = {
     "a process that stands aside does not pass its keys to its siblings": ("elections", "supervisor", 89),
     "an address that is no longer listed does not keep many replicas from agreeing": ("group", "split-many", 8),
     "a replica that returns just after its removal causes no warning": ("group", "planned", 20261232),
-    "one slow search does not hold up the founders for long": ("group", "forming-many", 20270102),
+    "one slow search does not hold up the bootstrap nodes for long": ("group", "forming-many", 20270102),
     "a leader that is preempted while it hangs stands aside": ("elections", "ranked", 20270105),
     "a late call that finally raises stays a problem": ("elections", "outage", 9),
     "a freeze that outlasts the timeout is no hang": ("elections", "frozen", 30),

@@ -31,9 +31,9 @@ def decision(
     return decide(me, PollResult(listed, reports(sees), {}, dict.fromkeys(led, "leader")))
 
 
-def test_oldest_replicas_in_different_zones_are_the_founders() -> None:
-    assert decision("edcba").founders == ("a", "b", "c")
-    assert decision("abcde", e={"zone": "east"}, d={"zone": "west"}).founders == ("a", "d", "e")
+def test_oldest_replicas_in_different_zones_are_the_bootstrap_nodes() -> None:
+    assert decision("edcba").bootstrap_nodes == ("a", "b", "c")
+    assert decision("abcde", e={"zone": "east"}, d={"zone": "west"}).bootstrap_nodes == ("a", "d", "e")
 
 
 @pytest.mark.parametrize(
@@ -54,7 +54,7 @@ def test_oldest_replicas_in_different_zones_are_the_founders() -> None:
     ],
 )
 def test_replica_waits_and_says_why(found: FormingDecision, reason: str) -> None:
-    assert (found.founders, found.adopt) == ((), None)
+    assert (found.bootstrap_nodes, found.adopt) == ((), None)
     assert reason in str(found.waiting)
     assert "recover" not in str(found.waiting)
 
@@ -83,7 +83,7 @@ def test_attempt_is_resumed_only_with_the_same_data_directory() -> None:
 
 
 def test_replicas_that_were_found_earlier_count_although_discovery_omits_them() -> None:
-    assert decision("cd", "abcd").founders == ("a", "b", "c")
+    assert decision("cd", "abcd").bootstrap_nodes == ("a", "b", "c")
 
 
 @pytest.mark.parametrize(

@@ -35,9 +35,9 @@ def test_waiting_replica_names_the_last_voters(me: Report) -> None:
 
 
 @pytest.mark.shows("O24")
-def test_first_founder_does_not_advise_a_recovery_while_the_others_start() -> None:
-    founder = stayed("a", "abc")._replace(cluster_id=b"", position=(0, 1))
-    why = str(decide(founder, [Report("b", b"b"), Report("c", b"c")]).waiting)
+def test_first_bootstrap_node_does_not_advise_a_recovery_while_the_others_start() -> None:
+    bootstrap_node = stayed("a", "abc")._replace(cluster_id=b"", position=(0, 1))
+    why = str(decide(bootstrap_node, [Report("b", b"b"), Report("c", b"c")]).waiting)
     assert "b, c" in why
     assert "recover" not in why
 
@@ -58,10 +58,10 @@ def test_earlier_directory_counts_if_its_replacement_never_caught_up() -> None:
     assert decide(me, [moved("b", "ab"), Report("x", b"replacement", OLD)]).action == "leave"
 
 
-def test_founder_counts_before_it_has_learned_the_cluster_id() -> None:
-    founders = (("a", b"a"), ("b", b"b"))
-    informed = moved("a", "ab", founders=founders)
-    behind = moved("b", "ab", founders=founders, cluster_id=b"")
+def test_bootstrap_node_counts_before_it_has_learned_the_cluster_id() -> None:
+    bootstrap_nodes = (("a", b"a"), ("b", b"b"))
+    informed = moved("a", "ab", founders=bootstrap_nodes)
+    behind = moved("b", "ab", founders=bootstrap_nodes, cluster_id=b"")
     assert decide(informed, [behind]).action == decide(behind, [informed]).action == "leave"
 
 

@@ -10,7 +10,7 @@ from tests.simulation.raft.lab import World
 
 
 def two_of_five_lost() -> World:
-    """Return a group of five whose founders, A and B, lost their disks and restarted with their original settings.
+    """Return a group of five whose bootstrap nodes, A and B, lost their disks and restarted with the same settings.
 
     Among the other members, only C has the last entry that A acknowledged.
     """
@@ -73,7 +73,7 @@ def test_members_of_second_group_cannot_vote_in_original_group() -> None:
 
 
 def alone() -> World:
-    """Return a group of three whose founder, A, lost its disk, restarted with --single and now leads a second group."""
+    """Return a group of three whose bootstrap node, A, lost its disk, restarted with --single and leads a new group."""
     w = formed_group()
     for name in "ABC":
         w[name].storage.meta.save(cluster_id=b"the grown group")

@@ -47,7 +47,7 @@ class Faults:
         if victim in self.kept:
             return False
         if not world.checks.groups:
-            # Any of the others may become a founder, so only one machine can be lost.
+            # Any of the others may become a bootstrap node, so only one machine can be lost.
             self.kept = list(world.machines)
             return True
         lists = [each for node in world.nodes(world.machines) for each in node.raft._members.lists]

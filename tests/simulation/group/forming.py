@@ -15,7 +15,7 @@ from tests.simulation.group.world import World
 
 
 def _is_forming(world: World) -> bool:
-    return any(each.replica is not None and each.replica.directory.founders for each in world.machines)
+    return any(each.replica is not None and each.replica.directory.bootstrap_nodes for each in world.machines)
 
 
 def _has_formed(world: World) -> bool:
@@ -70,7 +70,7 @@ async def disorderly_start(world: World) -> None:
 
 
 async def interrupted_start(world: World) -> None:
-    """Founders fail after one of them has begun its attempt, or has saved the group as formed."""
+    """Bootstrap nodes fail after one of them has begun its attempt, or has saved the group as formed."""
     rng, faults = world.rng, Faults(world)
     for _ in range(world.config.voters):
         world.add()
@@ -143,7 +143,7 @@ async def partitioned(world: World) -> None:
 
 
 async def overlapping(world: World) -> None:
-    """Both sets list one more replica, which is too young to be a founder and which lists only itself."""
+    """Both sets list one more replica, which is too young to be a bootstrap node and which lists only itself."""
     _separate(world)
     _start(world.machines)
     await world.sleep(0.1)

@@ -84,14 +84,14 @@ def test_leader_calls_a_new_replica_back_once() -> None:
         assert world.loop.run_until_complete(add_spare(world)) == 1
 
 
-def while_founders_hang() -> tuple[int, list[float]]:
+def while_bootstrap_nodes_hang() -> tuple[int, list[float]]:
     """Return how many connections the other replicas attempt, and the latest pause of each."""
 
-    async def wait_for_founders(world: World) -> list[float]:
+    async def wait_for_bootstrap_nodes(world: World) -> list[float]:
         machines = [world.add(start=False) for _ in range(ASK_ALL_UP_TO + 1)]
-        founders = first_in_line(PollResult([each.address for each in machines], {}, {}), world.config.voters)
+        bootstrap_nodes = first_in_line(PollResult([each.address for each in machines], {}, {}), world.config.voters)
         for machine in machines:
-            if machine.address in founders:
+            if machine.address in bootstrap_nodes:
                 world.network.absent.add(machine.host.name)
             else:
                 machine.start()
@@ -99,14 +99,14 @@ def while_founders_hang() -> tuple[int, list[float]]:
         return [machine.replica._finder.back_off_s for machine in machines if machine.replica is not None]
 
     with simulated(random.Random(0)) as world, patch.object(world.network, "dial", wraps=world.network.dial) as dial:
-        pauses = world.loop.run_until_complete(wait_for_founders(world))
+        pauses = world.loop.run_until_complete(wait_for_bootstrap_nodes(world))
         return dial.call_count, pauses
 
 
 @pytest.mark.shows("N36")
-def test_many_replicas_ask_slow_founders_less_often_and_at_different_times() -> None:
+def test_many_replicas_ask_slow_bootstrap_nodes_less_often_and_at_different_times() -> None:
     with patch.object(finder, "BACK_OFF_MAX_S", 0.0):
-        without_pauses, _ = while_founders_hang()
-    attempts, pauses = while_founders_hang()
+        without_pauses, _ = while_bootstrap_nodes_hang()
+    attempts, pauses = while_bootstrap_nodes_hang()
     assert 0 < attempts < without_pauses / 2
     assert len(set(pauses)) == len(pauses) > 1

@@ -41,7 +41,7 @@ class Simulation(Faults):
         self.calm = False
         self.stopped: list[str] = []
         names = "ABCDEFG"[: profile.nodes + profile.spares]
-        founders = names[: profile.nodes]
+        bootstrap_nodes = names[: profile.nodes]
         single = {"single": True} if profile.nodes == 1 else {}
         super().__init__(names, variant, seed=seed, connect=False, compact_bytes=4000, tail_bytes=1000, **single)
         self.outside = dict.fromkeys(names[profile.nodes :])
@@ -49,8 +49,8 @@ class Simulation(Faults):
         for name in names:
             node = self[name]
             node.rate = 1.0 + self.rng.uniform(-profile.drift, profile.drift)
-            if name in founders:
-                node.configured_peers = tuple(founders)
+            if name in bootstrap_nodes:
+                node.configured_peers = tuple(bootstrap_nodes)
                 self.at(self.rng.random() * 0.05, self.start_node, name)
         self.plan()
 

@@ -37,7 +37,7 @@ def test_cost_per_spare_is_constant_up_to_a_thousand() -> None:
 
 @pytest.mark.timeout(1800)
 def test_cost_of_forming_grows_in_proportion_up_to_five_hundred() -> None:
-    """A group of up to ``KEPT_MAX`` is no baseline, because its founders can keep all their connections open."""
+    """A group of up to ``KEPT_MAX`` is no baseline, because its bootstrap nodes can keep all their connections open."""
     check_cost_of_forming(2 * KEPT_MAX, 500)
 
 

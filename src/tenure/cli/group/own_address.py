@@ -20,7 +20,7 @@ from tenure.runtime.errors import UsageError
 
 LOOKUP_TIMEOUT_S: Final = 10.0
 ADDRESS_FILE: Final = "address"
-"""The file in a ``--data-dir`` that names its node. The meta file of a static group names only the founders."""
+"""The file in a ``--data-dir`` that names its node. The meta file of a static group names only the bootstrap nodes."""
 
 
 async def choose(env: Env, config: NodeConfig, reservations: ExitStack) -> NodeConfig:
@@ -84,8 +84,8 @@ def _owner(directory: str) -> str:
     with guarded(directory):
         state = meta.decode(meta_file.read_bytes()) if meta_file.exists() else meta.PersistentState()
         noted = address_file.read_text("utf-8", "replace").strip() if address_file.exists() else ""
-    founder = next((address for address, each in state.formed.items() if each == state.incarnation), "")
-    owner = state.address or noted or founder
+    bootstrap_node = next((address for address, each in state.formed.items() if each == state.incarnation), "")
+    owner = state.address or noted or bootstrap_node
     if not owner and (state.joined or state.formed):
         raise UsageError(
             f"several peers are on this machine, and data directory {directory!r} could belong to any of them",
