@@ -45,6 +45,12 @@ def lost_run(value: Any, cause: BaseException | None, token: int) -> LeaseLost[A
     return LeaseLost(value, cause, token, StubLost.reason, StubLost.detail)
 
 
+class StubBackend:
+    """Has the parts that electors use to report a name. There is no I/O thread, so nothing is published."""
+
+    loop = SimpleNamespace(forked=False, closing=False, clock=lambda: 0.0, entropy=bytes, post=lambda *work: None)
+
+
 class StubLease:
     """A stub for ``Lease``, and the base class of the asyncio stub."""
 
@@ -56,7 +62,8 @@ class StubLease:
         self.node_id = node_id
         self.lost = StubLost()
         self.warnings = 0
-        self._state = SimpleNamespace(interrupted=False)
+        self._backend = owner.backend
+        self._state = SimpleNamespace(interrupted=False, choice="")
 
     def check(self) -> None:
         if self.lost.is_set():
@@ -122,6 +129,7 @@ class StubCoordinator:
     """
 
     def __init__(self) -> None:
+        self.backend = StubBackend()
         self._tokens = itertools.count(1)
         self.held: dict[str, StubLease] = {}
         self.outcomes: dict[int, Outcome] = {}
