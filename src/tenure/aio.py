@@ -22,6 +22,7 @@ from tenure.electors.context import extend_lease_async as extend_lease
 from tenure.electors.leadership.calls import heartbeat
 from tenure.electors.leadership.latch import AsyncLeaderLatch as LeaderLatch
 from tenure.electors.leadership.leader import leader_async as leader
+from tenure.electors.leadership.stop_events import AsyncStopEvent as StopEvent
 from tenure.electors.runs.tasks import AsyncLeaderElector as LeaderElector
 from tenure.electors.runs.tasks import AsyncLeaderGroupElector as LeaderGroupElector
 from tenure.jobs.decorators import job_async as job
@@ -42,6 +43,7 @@ __all__ = [
     "Limit",
     "Lock",
     "MigrationGate",
+    "StopEvent",
     "StrategicLeaderElector",
     "Supervisor",
     "assert_leader",

@@ -148,12 +148,10 @@ def test_serve_stops_all_work_at_once_and_then_closes_the_coordinator(served: st
             stop.wait()
             all_stop.wait()
 
-        async def consume_async():
-            try:
-                await asyncio.to_thread(all_lead.wait)
-                await asyncio.Future()
-            finally:
-                await asyncio.to_thread(all_stop.wait)
+        async def consume_async(stop):
+            await asyncio.to_thread(all_lead.wait)
+            await stop.wait()
+            await asyncio.to_thread(all_stop.wait)
 
         coordinator = tenure.local()
         leader = lambda name: tenure.leader(coordinator, name)(consume)

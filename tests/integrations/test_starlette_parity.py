@@ -32,9 +32,9 @@ class Parts:
         self.jobs: dict[str, Tenure] = {}
 
     def lifespan(self, name: str = "prices") -> Any:
-        async def work() -> None:
+        async def work(stop: Any) -> None:
             self.leading[name].set()
-            await asyncio.Event().wait()
+            await stop.wait()
 
         if not self.with_tenure:
             return None

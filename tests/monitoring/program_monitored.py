@@ -20,8 +20,8 @@ async def main(url: str, port: int) -> None:
     application = Tenure()
 
     @application.leader("nightly-hangs")
-    async def hangs() -> None:
-        await asyncio.Event().wait()
+    async def hangs(stop: tenure.aio.StopEvent) -> None:
+        await stop.wait()
 
     metrics = PrometheusMetrics(names={"nightly-quick", "slow", "callback"})
     prometheus_client.start_http_server(port, "127.0.0.1")

@@ -20,12 +20,12 @@ application = Tenure(
 
 
 @application.leader("consumer", lease_time=5)
-async def consume() -> None:
-    await asyncio.Event().wait()
+async def consume(stop: tenure.aio.StopEvent) -> None:
+    await stop.wait()
 
 
 @application.leader("price-feed", lease_time=5)
-async def follow_prices() -> None:
+async def follow_prices(stop: tenure.aio.StopEvent) -> None:
     raise KeyError("FEED_URL")
 
 

@@ -68,7 +68,7 @@ def test_leader_function_that_keeps_raising_is_shown_as_failing(
 ) -> None:
     monkeypatch.setattr(leaders, "PAUSE_S", 0.01)
 
-    async def work() -> None:
+    async def work(stop: object) -> None:
         raise ValueError("broken")
 
     def failures() -> int:

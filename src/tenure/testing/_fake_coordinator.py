@@ -148,6 +148,7 @@ class FakeCoordinator(Coordinator):
             # An in-memory connection needs no keepalive pings, and advancing the clock by a day would fire 300,000 of
             # them.
             client.dispatcher.pings_when_idle = real_time
+            client.has_manual_clock = not real_time
             super().__init__(client)
             self._raft = client
         except BaseException:

@@ -41,15 +41,15 @@ def next_message():
     return reply
 
 @tenure.aio.leader(coordinator, "consumer", timeout=60)
-async def consume():
-    while True:
+async def consume(stop):
+    while not stop.is_set():
         WORK(await asyncio.wait_for(next_message(), 1))
         tenure.heartbeat()
 """
 TO_THREAD = """
 @tenure.aio.leader(coordinator, "consumer", timeout=60)
-async def consume():
-    while True:
+async def consume(stop):
+    while not stop.is_set():
         await asyncio.to_thread(WORK)
         tenure.heartbeat()
 """
@@ -62,25 +62,35 @@ def batch():
     tenure.heartbeat()
 
 @tenure.aio.leader(coordinator, "consumer", timeout=60)
-async def consume():
-    while True:
+async def consume(stop):
+    while not stop.is_set():
         try:
             {step}
         except Exception:
             logging.exception("The batch has failed")
 """
 TASK_GROUP = """
-import itertools
-
-async def work(batches):
-    for _ in batches:
+async def work(stop):
+    while not stop.is_set():
         await ASYNC_WORK()
         tenure.heartbeat()
 
-@tenure.aio.leader(coordinator, "consumer", timeout=60, pause={pause})
+@tenure.aio.leader(coordinator, "consumer", timeout=60)
+async def consume(stop):
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(work(stop))
+        tasks.create_task(stop.wait(30))
+"""
+REPEATED_TASK_GROUP = """
+async def work():
+    for _ in range(100):
+        await ASYNC_WORK()
+        tenure.heartbeat()
+
+@tenure.aio.leader(coordinator, "consumer", timeout=60, pause=1)
 async def consume():
     async with asyncio.TaskGroup() as tasks:
-        tasks.create_task(work({batches}))
+        tasks.create_task(work())
         tasks.create_task(asyncio.sleep(30))
 """
 NEEDS_TASK_GROUP = pytest.mark.skipif(sys.version_info < (3, 11), reason="TaskGroup is new in Python 3.11")
@@ -88,11 +98,11 @@ FORMS = [
     pytest.param(Form("wait_for", "WORK", text=WAIT_FOR), marks=pytest.mark.shows("Q1")),
     pytest.param(Form("to_thread", "WORK", text=TO_THREAD, work_s=3), marks=pytest.mark.shows("Q2")),
     pytest.param(
-        Form("TaskGroup", "WORK", text=TASK_GROUP.format(pause=None, batches="itertools.count()")),
+        Form("TaskGroup", "WORK", text=TASK_GROUP),
         marks=[pytest.mark.shows("Q4"), NEEDS_TASK_GROUP],
     ),
     pytest.param(
-        Form("repeated-TaskGroup", "WORK", text=TASK_GROUP.format(pause=1, batches="range(100)")),
+        Form("repeated-TaskGroup", "WORK", text=REPEATED_TASK_GROUP),
         marks=[pytest.mark.shows("Q4"), NEEDS_TASK_GROUP],
     ),
 ]
@@ -144,7 +154,7 @@ def test_form(world: World, form: Form, fault: Fault) -> None:
 
 @pytest.mark.shows("S6")
 @pytest.mark.parametrize("form", CATCH_ALL_FORMS, ids=lambda form: form.name)
-def test_heartbeat_stops_a_loop_that_catches_every_exception(world: World, form: Form) -> None:
+def test_stop_ends_a_loop_that_catches_every_exception(world: World, form: Form) -> None:
     world.work_s = form.work_s
     rollout(Trial(world, form, 1))
     check_rounds(world)

@@ -30,7 +30,7 @@ def batch():
     note("ends")
 
 @tenure.aio.leader(coordinator, "consumer", timeout=60)
-async def consume():
+async def consume(stop):
 {body}
 
 asyncio.run(tenure.aio.serve(coordinator, consume))
@@ -41,19 +41,19 @@ CONSUMER = """
         await client.rpush("backlog", "message")
         note("begins")
         try:
-            while True:
+            while not stop.is_set():
                 await client.blmove("backlog", "backlog", 1)
                 tenure.heartbeat()
         finally:
             note("ends")
 """
 THREADS = """
-    while True:
+    while not stop.is_set():
         await asyncio.to_thread(batch)
         tenure.heartbeat()
 """
 CATCH_ALL = """
-    while True:
+    while not stop.is_set():
         try:
             await asyncio.to_thread(batch)
             tenure.heartbeat()

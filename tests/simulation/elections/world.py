@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import threading
 from types import SimpleNamespace
 from typing import Any
 from unittest import mock
@@ -95,7 +94,7 @@ class SimulatedWorker(Worker):
             # They wake up in any order.
             part.freeze(seconds + self._world.timeline.random.uniform(0, 0.005))
 
-    async def _loop(self, key: str = "", stop: threading.Event | None = None) -> None:
+    async def _loop(self, key: str, stop: Any) -> None:
         try:
             await super()._loop(key, stop)
         finally:

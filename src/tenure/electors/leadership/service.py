@@ -253,18 +253,12 @@ class FunctionExited(RuntimeError):
         super().__init__(f"the function raised {type(error).__name__}")
 
 
-async def on_thread(
-    function: Callable[[], T],
-    lease: AsyncLease | None = None,
-    *,
-    pool: ThreadPool | None = None,
-    on_cancel: Callable[[], object] | None = None,
-) -> T:
+async def on_thread(function: Callable[[], T], lease: AsyncLease | None = None, *, pool: ThreadPool | None = None) -> T:
     """Call a blocking function under ``lease``, and return its result or raise its exception.
 
-    A function that has started cannot be cancelled, so a cancellation only calls ``on_cancel``, and the caller must
-    check afterwards whether to go on. It may never return, so it no longer counts toward the limit of the pool. Only
-    the cancellation of an abandoned call ends the wait.
+    A function that has started cannot be cancelled, so the caller must check afterwards whether to go on. After a
+    cancellation the function may never return, so it no longer counts toward the limit of the pool. Only the
+    cancellation of an abandoned call ends the wait.
 
     Raises RuntimeError if no thread could be started.
     """
@@ -298,8 +292,6 @@ async def on_thread(
         if not is_cancelled:
             is_cancelled = True
             threads.change_limit(1)
-        if on_cancel is not None:
-            on_cancel()
         if watched is not None and watched.is_abandoned:
             raise asyncio.CancelledError
 

@@ -120,7 +120,7 @@ class CancelOnLoss:
         return is_only_cause and isinstance(error, asyncio.CancelledError)
 
 
-def call_loop(loop: asyncio.AbstractEventLoop, work: Callable[[], None]) -> None:
+def call_loop(loop: asyncio.AbstractEventLoop, work: Callable[[], object]) -> None:
     """Run ``work`` on an event loop, from any thread. Nothing happens if the loop is closed."""
     try:
         loop.call_soon_threadsafe(work)
