@@ -13,6 +13,7 @@ from tenure.cluster.platform.ports import Env
 from tenure.cluster.protocol.limits import HANDSHAKE_TIMEOUT_S
 from tenure.runtime import logs
 from tenure.runtime.address import Address
+from tenure.runtime.backoff import doubled
 from tenure.runtime.env import Timer
 from tenure.runtime.errors import UsageError
 
@@ -128,6 +129,6 @@ class Dialer:
             level, code = (level, "-") if refused is None else (refused.log_level, refused.code)
             logger.log(level, "%s peer=%s code=%s reason=%s", event, self.peer, code, reason)
         self._problem = reason or self._problem
-        longest = min(RETRY_MAX_S, RETRY_MIN_S * 2 ** min(self._misses, 10))
+        longest = doubled(RETRY_MIN_S, times=self._misses, max_s=RETRY_MAX_S)
         self._misses += 1
         self.arm(self._env.random.uniform(RETRY_MIN_S, longest))

@@ -24,6 +24,7 @@ from typing import Any, Final
 
 from tenure.runtime import logs
 from tenure.runtime.address import Address
+from tenure.runtime.backoff import doubled
 from tenure.runtime.env import boot_clock
 from tenure.runtime.forks import release_after_fork
 
@@ -302,7 +303,7 @@ class SocketListener:
     def _pause(self, listening: socket.socket, error: OSError) -> None:
         """Stop accepting briefly, leaving connections in the backlog, because descriptors or memory have run out."""
         if listening in self._retries:
-            self._retry_s = min(2 * self._retry_s, ACCEPT_RETRY_MAX_S)
+            self._retry_s = doubled(self._retry_s, max_s=ACCEPT_RETRY_MAX_S)
         else:
             self._retry_s = ACCEPT_RETRY_S
             # Warn at most once per LOG_INTERVAL_S, so that repeated brief shortages do not flood the log.

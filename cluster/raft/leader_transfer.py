@@ -14,6 +14,7 @@ from tenure.cluster.raft.progress import Peer
 from tenure.cluster.raft.pysyncobj_engine import PysyncobjEngine
 from tenure.cluster.raft.runtime import Runtime
 from tenure.runtime import logs
+from tenure.runtime.backoff import doubled
 
 logger = logs.Logger(__name__)
 
@@ -31,7 +32,8 @@ The node must have been the leader, and its successor must have been connected, 
 SUCCESSOR_LAG_MAX: Final = 64
 """Maximum number of entries by which a successor may lag. Proposals are paused until it catches up."""
 
-BACKOFF_EXPONENT_MAX: Final = 8
+BACKOFF_FACTOR_MAX: Final = 256
+"""The longest wait before another automatic transfer, as a multiple of the first."""
 
 
 def refused(text: str, hint: str, *, again: bool = False) -> ChangeOutcome:
@@ -137,7 +139,8 @@ class LeaderTransfer(LeaderTransferFields):
         config = self._runtime.config
         journal = self._runtime.journal
         min_wait_s = DISK_STALL_TIMEOUTS * config.election_max_s
-        if now - self._leader.leading_since < min_wait_s * 2 ** min(self._attempts, BACKOFF_EXPONENT_MAX):
+        wait_s = doubled(min_wait_s, times=self._attempts, max_s=BACKOFF_FACTOR_MAX * min_wait_s)
+        if now - self._leader.leading_since < wait_s:
             return
         last = journal.last_index
         behind = journal.unsettled_bytes

@@ -32,6 +32,7 @@ from tenure.core.limits import FORMING_S
 from tenure.core.shutdown import Shutdown
 from tenure.runtime import logs
 from tenure.runtime.address import Address
+from tenure.runtime.backoff import doubled
 from tenure.runtime.call_loop import Call
 from tenure.runtime.env import process_id
 from tenure.runtime.errors import CoordinationError, Unavailable
@@ -238,7 +239,7 @@ class SharedNode:
             # The restore may yet delete the marker in the directory, and the node would then start from an old copy.
             return float("inf")
         pause_s = self._backoff_s
-        self._backoff_s = min(2 * pause_s, FAILURE_BACKOFF_MAX_S)
+        self._backoff_s = doubled(pause_s, max_s=FAILURE_BACKOFF_MAX_S)
         return pause_s
 
     def _settle(self) -> None:

@@ -24,6 +24,7 @@ from tenure.cluster.protocol.codec import unpack
 from tenure.cluster.protocol.codes import Status
 from tenure.cluster.protocol.operations import ID_BYTES
 from tenure.core.limits import CLOCK_DRIFT
+from tenure.runtime.backoff import doubled
 from tenure.runtime.call_loop import Call, CallLoop, LoopListener
 from tenure.runtime.waiters import Waiter, reap_closed_loops
 
@@ -463,7 +464,7 @@ class Dispatcher(CallLoop, LinkOwner):
             self._settle(request)
         elif pause:
             request.state = RequestState.BACKING_OFF
-            longest = min(PAUSE_MAX_S, PAUSE_FIRST_S * 2 ** min(request.retry_count, 10))
+            longest = doubled(PAUSE_FIRST_S, times=request.retry_count, max_s=PAUSE_MAX_S)
             request.timer = self._env.call_later(self._env.random.uniform(0.0, longest), self._backoff_over, request)
         else:
             self._queue(request, first=first)

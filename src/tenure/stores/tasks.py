@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, Generic, TypeVar
 
 from tenure.runtime import logs
+from tenure.runtime.backoff import doubled
 from tenure.runtime.env import Timer
 from tenure.runtime.errors import CoordinationError, Indeterminate, Unavailable, closing_error
 from tenure.runtime.waiters import Awaited, TaskWaiter
@@ -271,7 +272,7 @@ class Task(Awaited, Generic[T]):
             self._time_out(error)
         else:
             pause_s = self._retry_s * loop.random.uniform(0.5, 1.0)
-            self._retry_s = min(self.retry_max_s, self._retry_s * 2)
+            self._retry_s = doubled(self._retry_s, max_s=self.retry_max_s)
             self._request = Sleep(pause_s)
             self._timer = loop.call_later(pause_s, self._resume, None)
 

@@ -41,6 +41,7 @@ from tenure.cli.main import Signalled
 from tenure.cli.output import background_stderr, duration, printable
 from tenure.core.limits import RENEWED_LEASE_S, WAIT_MAX_S
 from tenure.core.values import Outcome
+from tenure.runtime.backoff import doubled
 from tenure.runtime.env import boot_clock
 from tenure.runtime.errors import OUTAGE, CoordinationError, UsageError
 
@@ -139,7 +140,7 @@ def pause_after(outcome: Outcome, ran_s: float, last_pause_s: float) -> float:
         return 0.0
     if ran_s >= LONGEST_PAUSE_S:
         return FIRST_PAUSE_S
-    return min(max(FIRST_PAUSE_S, 2 * last_pause_s), LONGEST_PAUSE_S)
+    return doubled(last_pause_s, min_s=FIRST_PAUSE_S, max_s=LONGEST_PAUSE_S)
 
 
 def _say(text: str) -> None:

@@ -13,6 +13,7 @@ from tenure.core.values import Record
 from tenure.jobs.definition import Definition
 from tenure.jobs.storage import queues
 from tenure.jobs.worker.periodic import PeriodicTasks
+from tenure.runtime.backoff import doubled
 
 # The minimum and maximum backoff after an error, or while another worker holds the job's leases.
 PAUSE_MIN_S: Final = 0.1
@@ -20,7 +21,7 @@ PAUSE_MAX_S: Final = 2.0
 
 
 def next_backoff(pause_s: float) -> float:
-    return min(PAUSE_MAX_S, max(PAUSE_MIN_S, 2 * pause_s))
+    return doubled(pause_s, min_s=PAUSE_MIN_S, max_s=PAUSE_MAX_S)
 
 
 class Feed:
