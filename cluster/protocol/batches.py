@@ -15,7 +15,10 @@ def batch_of(operation: bytes, epoch: int, stamp_ms: int) -> bytes:
 
 
 def header_of(batch: bytes) -> tuple[int, int, int]:
-    """Return a batch's format level, epoch and timestamp, or (0, 0, 0) if it is too short to have a header."""
+    """Return a batch's format level, epoch and timestamp, or (0, 0, 0) if it is too short to have a header.
+
+    Is inlined or skipped by a compiled twin in ``ext/cluster/_fast_batch.pxi``.
+    """
     if len(batch) < _HEADER.size:
         return 0, 0, 0
     fields = _HEADER.unpack_from(batch)

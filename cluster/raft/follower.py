@@ -42,6 +42,7 @@ class FollowerLog:
         self.on_progress: Callable[[], None]
 
     def on_append(self, peer: Peer, message: list[Any]) -> None:
+        """Has a compiled twin in ``ext/cluster/_fast_path.pxi``."""
         _, term, sent, prev, prev_term, commit, entries = message
         if not self.accept_leader(peer, term, sent):
             return
@@ -72,7 +73,10 @@ class FollowerLog:
         self.on_progress()
 
     def accept_leader(self, peer: Peer, term: int, sent: float) -> bool:
-        """Return whether ``peer`` is the current leader, and reset the election timer if it is."""
+        """Return whether ``peer`` is the current leader, and reset the election timer if it is.
+
+        Has a compiled twin in ``ext/cluster/_fast_path.pxi``.
+        """
         engine = self._engine
         elections = self._elections
         if term != engine.term or engine.leader is not peer.node:
@@ -155,7 +159,10 @@ class FollowerLog:
         return self._log.commit_index
 
     def learn_commit(self, leader_commit: int, verified: int) -> None:
-        """Advance the commit index. ``verified`` is the index up to which the logs are known to match."""
+        """Advance the commit index. ``verified`` is the index up to which the logs are known to match.
+
+        Has a compiled twin in ``ext/cluster/_fast_path.pxi``.
+        """
         log = self._log
         index = self._verified_commit_index(leader_commit, verified)
         # While a snapshot is being installed, the commit index can be beyond the end of the journal.
@@ -171,11 +178,16 @@ class FollowerLog:
 
         When pysyncobj receives a snapshot chunk, it uses its own last index instead, which may cover entries that no
         other node has. A former leader then applies its uncommitted commands and reports success.
+
+        Has a compiled twin in ``ext/cluster/_fast_path.pxi``.
         """
         return leader_commit if leader_commit < verified else verified
 
     def acknowledge(self, peer: Peer, term: int, sent: float, index: int) -> None:
-        """Send an acknowledgment once all entries up to ``index`` are durable."""
+        """Send an acknowledgment once all entries up to ``index`` are durable.
+
+        Has a compiled twin in ``ext/cluster/_fast_path.pxi``.
+        """
         journal = self._journal
         try:
             journal.flush()
@@ -201,4 +213,5 @@ class FollowerLog:
         journal.sync(lambda: self._runtime.guard(synced))
 
     def answer(self, peer: Peer, sent: float, index: int, agreed: bool) -> None:
+        """Has a compiled twin in ``ext/cluster/_fast_path.pxi``."""
         self._send(peer.id, m.ack_frame(self._engine.term, sent, index, agreed, self._members.acknowledges()))

@@ -64,6 +64,7 @@ def _has_types(fields: object, *types: type) -> bool:
 
 
 def is_member_list(command: bytes) -> bool:
+    """Is inlined or skipped by a compiled twin in ``ext/cluster/_fast_path.pxi``."""
     return command[:1] == MEMBERS_PREFIX
 
 

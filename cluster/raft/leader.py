@@ -75,6 +75,7 @@ class Replication(ReplicationFields):
 
     @property
     def leads(self) -> bool:
+        """Is inlined or skipped by a compiled twin in ``ext/cluster/_fast_path.pxi``."""
         return self._engine.role == LEADER and not self._runtime.stopped
 
     # Appending new entries to the log.
@@ -83,6 +84,8 @@ class Replication(ReplicationFields):
         """See ``ports.ReplicatedLog``.
 
         Raises ValueError if the command is too short, is too long or starts with the reserved byte.
+
+        Has a compiled twin in ``ext/cluster/_fast_path.pxi``.
         """
         if self._engine.role != LEADER or self._runtime.stopped or self.paused:
             return None
@@ -94,7 +97,10 @@ class Replication(ReplicationFields):
         return self.append(command)
 
     def append(self, command: bytes) -> int:
-        """Send an entry to the followers, then write it to the journal. Returns its index."""
+        """Send an entry to the followers, then write it to the journal. Returns its index.
+
+        Has a compiled twin in ``ext/cluster/_fast_path.pxi``.
+        """
         journal = self._journal
         _, prev, prev_term = journal[-1]
         term = self._engine.term
@@ -113,7 +119,10 @@ class Replication(ReplicationFields):
         return index
 
     def _write_to_journal(self, command: bytes, index: int, term: int) -> None:
-        """Write an entry to the journal after it has been sent to the followers."""
+        """Write an entry to the journal after it has been sent to the followers.
+
+        Has a compiled twin in ``ext/cluster/_fast_path.pxi``.
+        """
         try:
             self._journal.add(command, index, term)
         except ValueError as error:
@@ -124,7 +133,10 @@ class Replication(ReplicationFields):
         self._sync(index)
 
     def _sync(self, index: int) -> None:
-        """Sync the leader's log while the entry is being replicated, then try to commit the entry."""
+        """Sync the leader's log while the entry is being replicated, then try to commit the entry.
+
+        Has a compiled twin in ``ext/cluster/_fast_path.pxi``.
+        """
         journal = self._journal
         try:
             journal.flush()
@@ -142,6 +154,7 @@ class Replication(ReplicationFields):
             self._runtime.env.call_soon(self._synced)
 
     def _synced(self) -> None:
+        """Has a compiled twin in ``ext/cluster/_fast_path.pxi``."""
         self._syncing = False
         self._runtime.guard(self._commit)
         last = self._journal.last_index
@@ -149,7 +162,10 @@ class Replication(ReplicationFields):
             self._sync(last)
 
     def _commit(self) -> None:
-        """Commit up to the latest entry that is durable on a majority, if that entry is from the current term."""
+        """Commit up to the latest entry that is durable on a majority, if that entry is from the current term.
+
+        Has a compiled twin in ``ext/cluster/_fast_path.pxi``.
+        """
         engine = self._engine
         log = self._log
         if engine.role != LEADER or self._runtime.stopped:
@@ -270,7 +286,10 @@ class Replication(ReplicationFields):
         peer.match = 0
 
     def replicate(self, peer: Peer) -> None:
-        """Send the entries that this follower is missing, up to APPENDS_IN_FLIGHT_MAX appends."""
+        """Send the entries that this follower is missing, up to APPENDS_IN_FLIGHT_MAX appends.
+
+        Is inlined or skipped by a compiled twin in ``ext/cluster/_fast_path.pxi``.
+        """
         last = self._journal.last_index
         while peer.open and peer.next <= last and len(peer.in_flight) < APPENDS_IN_FLIGHT_MAX:
             if peer.next <= self._log.first:
@@ -331,6 +350,7 @@ class Replication(ReplicationFields):
             peer.open = False
 
     def on_ack(self, peer: Peer, message: list[Any]) -> None:
+        """Has a compiled twin in ``ext/cluster/_fast_path.pxi``."""
         _, _, sent, index, agreed, voter = message
         if self._engine.role != LEADER:
             return
@@ -358,6 +378,8 @@ class Replication(ReplicationFields):
 
         pysyncobj resets the next index to the entry after the acknowledged one, even if later entries are in flight.
         Those entries are then sent twice, and the follower truncates its log to write them again.
+
+        Has a compiled twin in ``ext/cluster/_fast_path.pxi``.
         """
         peer.matches(index)
 

@@ -101,7 +101,10 @@ class LeaderTransfer(LeaderTransferFields):
         return True
 
     def answered(self, peer: Peer) -> None:
-        """Send TIMEOUT_NOW to the target of the transfer once it has the whole log."""
+        """Send TIMEOUT_NOW to the target of the transfer once it has the whole log.
+
+        Has a compiled twin in ``ext/cluster/_fast_path.pxi``.
+        """
         if peer is self._target and not self._asked and peer.match == self._runtime.journal.last_index:
             self._asked = True
             # From now on, the other nodes may vote for the target even while they receive this leader's heartbeats.

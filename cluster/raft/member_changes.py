@@ -202,7 +202,10 @@ class MemberChanges(MemberChangesFields):
     # Carrying out the current membership change.
 
     def advance(self) -> None:
-        """Append the entry for the current change, if all its preconditions are met."""
+        """Append the entry for the current change, if all its preconditions are met.
+
+        Has a compiled twin in ``ext/cluster/_fast_path.pxi``.
+        """
         change = self.current
         members = self._members
         if change is None or change.index or not self._leader.leads or self._must_wait():

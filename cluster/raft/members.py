@@ -165,7 +165,10 @@ class Members(MembersFields):
         return self.joined and term > self._meta.no_vote_through
 
     def acknowledges(self) -> bool:
-        """Return whether this node's acknowledgments count toward a majority."""
+        """Return whether this node's acknowledgments count toward a majority.
+
+        Has a compiled twin in ``ext/cluster/_fast_path.pxi``.
+        """
         return self.joined
 
     def majority_answered(self, since: float) -> bool:

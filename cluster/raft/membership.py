@@ -332,6 +332,8 @@ class Membership:
         contains everything that an earlier incarnation helped to commit. A candidate that an earlier incarnation voted
         for in a later term can no longer win, because every majority without this node includes a node that has the
         entry and only votes for candidates that have it too.
+
+        Has a compiled twin in ``ext/cluster/_fast_path.pxi``.
         """
         members = self._members
         if members.joined or self._admission is None:

@@ -27,6 +27,8 @@ class MessageFilter(MessageFilterFields):
         The network layer keeps one connection per peer, and this check drops any stale message that still gets through:
         a response to a message sent before the connection was opened, or an append that is older than the leader's
         latest one. pysyncobj keeps reading a replaced connection alongside the new one.
+
+        Has a compiled twin in ``ext/cluster/_fast_path.pxi``.
         """
         if not peer.connected:
             return False
@@ -44,7 +46,10 @@ class MessageFilter(MessageFilterFields):
 
     # Safeguard "step_down": a deposed leader does not keep acting as the leader.
     def shows_later_term(self, message: list[Any]) -> bool:
-        """Return whether a response has a higher term, which makes this node step down. pysyncobj ignores this case."""
+        """Return whether a response has a higher term, which makes this node step down. pysyncobj ignores this case.
+
+        Has a compiled twin in ``ext/cluster/_fast_path.pxi``.
+        """
         return message[0] in m.ANSWERS and message[1] > self._engine.term
 
     # Safeguard "response_term_check": acknowledgments from an earlier term cannot commit entries.
@@ -54,6 +59,8 @@ class MessageFilter(MessageFilterFields):
         pysyncobj's responses carry no term, so a delayed response from an earlier term can wrongly advance a follower's
         match index. The timestamp is checked as well, because a follower that has already reached the new term rejects
         an old append with that new term.
+
+        Has a compiled twin in ``ext/cluster/_fast_path.pxi``.
         """
         return message[0] not in m.ANSWERS or (
             message[1] == self._engine.term and message[m.SENT] >= self._leader.leading_since

@@ -212,6 +212,7 @@ class RaftNode:
     # Handling messages and connection events from peers.
 
     def _on_frame(self, peer_id: str, payload: bytes) -> None:
+        """Has a compiled twin in ``ext/cluster/_fast_path.pxi``."""
         try:
             message = m.decode(payload)
         except ValueError as error:
@@ -222,6 +223,7 @@ class RaftNode:
             self._runtime.guard(self._receive, peer, message)
 
     def _receive(self, peer: Peer, message: list[Any]) -> None:
+        """Has a compiled twin in ``ext/cluster/_fast_path.pxi``."""
         filter_ = self._filter
         if not filter_.is_from_current_connection(peer, message):
             return
@@ -274,10 +276,12 @@ class RaftNode:
         self._changes.applied(index)
 
     def _entries_applied(self) -> None:
+        """Has a compiled twin in ``ext/cluster/_fast_path.pxi``."""
         self._compaction.compact_if_due()
         self._receiver.drop_obsolete()
 
     def _follower_answered(self, peer: Peer) -> None:
+        """Has a compiled twin in ``ext/cluster/_fast_path.pxi``."""
         if not peer.voter:
             self._membership.admit(peer)
         self._transfer.answered(peer)

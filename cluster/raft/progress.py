@@ -100,7 +100,10 @@ class Peer(PeerFields):
         self.admission = 0
 
     def matches(self, index: int) -> None:
-        """Record that the follower's log matches up to ``index``."""
+        """Record that the follower's log matches up to ``index``.
+
+        Has a compiled twin in ``ext/cluster/_fast_path.pxi``.
+        """
         self.match = index
         in_flight = self.in_flight
         while in_flight and in_flight[0] <= index:
@@ -120,6 +123,7 @@ class SendingClock(SendingClockFields):
         self.last = -inf
 
     def now(self) -> float:
+        """Has a compiled twin in ``ext/cluster/_fast_path.pxi``."""
         now = self._clock()
         if now < self.last:
             return self.last

@@ -54,7 +54,10 @@ class RaftLog(RaftLogFields):
 
     @property
     def durable_index(self) -> int:
-        """The index up to which the log is on disk, either in the journal or in a snapshot."""
+        """The index up to which the log is on disk, either in the journal or in a snapshot.
+
+        Is inlined or skipped by a compiled twin in ``ext/cluster/_fast_path.pxi``.
+        """
         durable: int = self.journal.durable_index
         return max(durable, self._runtime.storage.snapshots.index)
 
@@ -66,6 +69,8 @@ class RaftLog(RaftLogFields):
         """Apply committed entries, in slices so that a leader with a long backlog can still send heartbeats.
 
         The state machine may propose entries during this call. If they are committed, the outer call applies them.
+
+        Has a compiled twin in ``ext/cluster/_fast_path.pxi``.
         """
         if self._applying:
             return
@@ -101,6 +106,8 @@ class RaftLog(RaftLogFields):
         """Apply one command, and stop the node if the command fails or the state machine does not recognize it.
 
         pysyncobj would either skip the command or retry it forever on every node.
+
+        Has a compiled twin in ``ext/cluster/_fast_path.pxi``.
         """
         try:
             self._runtime.machine.apply(index, term, command)

@@ -56,7 +56,10 @@ class Runtime(RuntimeFields):
         return self.env.call_later(delay_s, self.guard, call, *args)
 
     def guard(self, call: Callable[..., None], *args: Any) -> None:
-        """Run a callback unless the node has stopped. An exception stops the node and is not propagated."""
+        """Run a callback unless the node has stopped. An exception stops the node and is not propagated.
+
+        Has a compiled twin in ``ext/cluster/_fast_path.pxi``.
+        """
         if self.stopped:
             return
         try:

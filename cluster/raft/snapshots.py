@@ -336,6 +336,7 @@ class Compaction(CompactionFields):
         self._loaded_max = config.compact_bytes * LOADED_FRACTION if self._journal.on_disk else inf
 
     def compact_if_due(self) -> None:
+        """Has a compiled twin in ``ext/cluster/_fast_path.pxi``."""
         if self._journal.loaded_bytes > self._loaded_max and not self._log.installing:
             # Evict slightly more entries from memory than necessary, so that this does not run after every entry.
             self._journal.unload(self._log.applied_index, int(self._loaded_max * 0.9), MEMBERS_PREFIX)
@@ -493,7 +494,10 @@ class SnapshotReceiver(SnapshotReceiverFields):
         return index <= self._log.commit_index
 
     def drop_obsolete(self) -> None:
-        """Discard a partly received snapshot if this node has caught up from another leader's log instead."""
+        """Discard a partly received snapshot if this node has caught up from another leader's log instead.
+
+        Has a compiled twin in ``ext/cluster/_fast_path.pxi``.
+        """
         if self._incoming is not None and self._is_obsolete(self._incoming.index):
             self._discard(self._decoder)
             self._incoming = self._decoder = None

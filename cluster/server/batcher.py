@@ -52,6 +52,7 @@ class Batcher(BatcherFields):
 
     @property
     def serving(self) -> bool:
+        """Is inlined or skipped by a compiled twin in ``ext/cluster/_fast_batch.pxi``."""
         return self.queue.epoch != 0
 
     @property
@@ -113,6 +114,8 @@ class Batcher(BatcherFields):
     def kick(self, *, immediately: bool = False) -> None:
         """Schedule a batch for the end of this event loop iteration, to include all operations that arrive until then.
 
+        Has a compiled twin in ``ext/cluster/_fast_batch.pxi``.
+
         Args:
             immediately: propose the batch right away if the previous one had a single operation, because more
                 operations are then unlikely to arrive in this iteration.
@@ -125,11 +128,13 @@ class Batcher(BatcherFields):
                 self._env.call_soon(self.seal)
 
     def _seal(self) -> None:
+        """Has a compiled twin in ``ext/cluster/_fast_batch.pxi``."""
         self._scheduled = False
         if self._in_flight is None and self.queue.epoch:
             self._propose(self.queue)
 
     def _propose(self, queue: RequestQueue) -> None:
+        """Is inlined or skipped by a compiled twin in ``ext/cluster/_fast_batch.pxi``."""
         sealed = queue.seal(self._stamp())
         if sealed is None:
             # All queued operations were dropped because their connections closed.
@@ -149,7 +154,10 @@ class Batcher(BatcherFields):
             self._index = index
 
     def applied(self, index: int, term: int, replies: bytes, took_s: float) -> None:
-        """Handle an applied batch. If it is the one in flight, dispatch its replies and schedule the next."""
+        """Handle an applied batch. If it is the one in flight, dispatch its replies and schedule the next.
+
+        Has a compiled twin in ``ext/cluster/_fast_batch.pxi``.
+        """
         sealed = self._in_flight
         if sealed is None or term != self._term or (self._index and index != self._index):
             return
@@ -163,6 +171,8 @@ class Batcher(BatcherFields):
 
         Some operations cost a hundred times more than others, and applying a batch blocks the event loop on every node.
         The limit only grows again after a full batch was applied quickly.
+
+        Has a compiled twin in ``ext/cluster/_fast_batch.pxi``.
         """
         ops = self.queue.max_ops
         if took_s > SLOW_BATCH_S:
@@ -187,6 +197,7 @@ class Batcher(BatcherFields):
             self._due.popleft()()
 
     def _dispatch_replies(self, routed: tuple[list[tuple[int, bytes]], list[tuple[int, bytes]]]) -> None:
+        """Has a compiled twin in ``ext/cluster/_fast_batch.pxi``."""
         frames, answers = routed
         deliver = self.deliver
         self._dispatching = True
@@ -200,7 +211,10 @@ class Batcher(BatcherFields):
         self._release_callbacks()
 
     def _release_callbacks(self) -> None:
-        """Start running the callbacks that were waiting for this batch."""
+        """Start running the callbacks that were waiting for this batch.
+
+        Has a compiled twin in ``ext/cluster/_fast_batch.pxi``.
+        """
         waiting = bool(self._due)
         self._due.extend(self._waiting_callbacks)
         self._waiting_callbacks.clear()

@@ -25,7 +25,10 @@ class ClusterClock(ClusterClockFields):
         self.leading = False
 
     def applied(self, time_ms: int) -> None:
-        """Record the cluster time after loading a snapshot or applying any batch but a new leader's first."""
+        """Record the cluster time after loading a snapshot or applying any batch but a new leader's first.
+
+        Has a compiled twin in ``ext/cluster/_fast_batch.pxi``.
+        """
         self._last_ms = time_ms
         self._last_at = self._clock()
 
@@ -44,7 +47,10 @@ class ClusterClock(ClusterClockFields):
         self.leading = False
 
     def stamp(self) -> int:
-        """Return the current cluster time in milliseconds. Only valid on the leader."""
+        """Return the current cluster time in milliseconds. Only valid on the leader.
+
+        Has a compiled twin in ``ext/cluster/_fast_batch.pxi``.
+        """
         return self._base_ms + int((self._clock() - self._base_at) * 1000.0)
 
     def reached(self) -> int:

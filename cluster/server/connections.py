@@ -100,6 +100,7 @@ class ClientConnection(ClientConnectionFields):
         self._unread_bytes = 0
 
     def received(self, data: bytes) -> None:
+        """Has a compiled twin in ``ext/cluster/_fast_batch.pxi``."""
         if self._frames or self._unread:
             # Buffer the data, because later frames must not use the fast path to overtake queued ones.
             self._unread.append(data)
@@ -115,13 +116,17 @@ class ClientConnection(ClientConnectionFields):
         self._note_size()
 
     def _note_size(self) -> None:
+        """Has a compiled twin in ``ext/cluster/_fast_batch.pxi``."""
         size = self.held()
         if size > SMALL_BYTES or self._noted:
             self._noted = size > SMALL_BYTES
             self._connections.budget.note(self, size)
 
     def held(self) -> int:
-        """Return the bytes buffered for incomplete and queued frames."""
+        """Return the bytes buffered for incomplete and queued frames.
+
+        Is inlined or skipped by a compiled twin in ``ext/cluster/_fast_batch.pxi``.
+        """
         return self.reader.held + self._frames_bytes + self._unread_bytes
 
     def shed(self, reason: str) -> None:
@@ -134,6 +139,7 @@ class ClientConnection(ClientConnectionFields):
         self._frames_bytes = self._unread_bytes = 0
 
     def _feed(self, data: bytes) -> None:
+        """Has a compiled twin in ``ext/cluster/_fast_batch.pxi``."""
         try:
             frames = self.reader.feed(data)
         except WireError as error:
@@ -142,6 +148,7 @@ class ClientConnection(ClientConnectionFields):
         self._fed(frames)
 
     def _fed(self, frames: list[bytes]) -> None:
+        """Has a compiled twin in ``ext/cluster/_fast_batch.pxi``."""
         self._frames.extend(frames)
         self._frames_bytes += sum(map(len, frames)) + FRAME_COST_BYTES * len(frames)
         self._connections.batcher.kick(immediately=not self._frames)
@@ -217,7 +224,7 @@ class ClientConnections:
         return client_id in self._by_client
 
     def write(self, number: int, frames: bytes) -> None:
-        """Write to a connection, if it still exists."""
+        """Write to a connection, if it still exists. Has a compiled twin in ``ext/cluster/_fast_batch.pxi``."""
         client = self._by_number.get(number)
         if client is not None:
             client.connection.write(frames)

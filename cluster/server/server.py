@@ -92,6 +92,7 @@ class Server(ServerFields, ServerContext):
     # Callbacks from the Raft log (the ``ports.StateMachine`` interface).
 
     def _apply(self, index: int, term: int, command: bytes) -> None:
+        """Has a compiled twin in ``ext/cluster/_fast_batch.pxi``."""
         level, epoch, stamp = header_of(command)
         if level > FORMAT_LEVEL or self.table.level > FORMAT_LEVEL:
             newer = max(level, self.table.level)
@@ -121,6 +122,7 @@ class Server(ServerFields, ServerContext):
             self._answer(index, term, answers, events, took_s)
 
     def _answer(self, index: int, term: int, answers: bytes, events: bytes, took_s: float) -> None:
+        """Has a compiled twin in ``ext/cluster/_fast_batch.pxi``."""
         freed: dict[bytes, list[Any]] = {}
         pushes = b""
         if events and (self.waits.queues.count or self.requests.revocations):
@@ -247,13 +249,17 @@ class Server(ServerFields, ServerContext):
     # Processing after a batch was applied.
 
     def _keep_events(self, index: int, events: bytes) -> None:
+        """Has a compiled twin in ``ext/cluster/_fast_batch.pxi``."""
         time_ms = self.table.time_ms
         if not self.log.replays(index):
             self.events.clock.compare(time_ms, int(self.env.wall() * 1000), leading=self.batcher.serving)
         self.events.add(events, self.table.next_event, time_ms)
 
     def _learn_cluster_id(self) -> None:
-        """Report the cluster id once it is known, so that the node can save it and reject peers from other groups."""
+        """Report the cluster id once it is known, so that the node can save it and reject peers from other groups.
+
+        Has a compiled twin in ``ext/cluster/_fast_batch.pxi``.
+        """
         if not self._knows_cluster and self.table.cluster_id:
             self._knows_cluster = True
             # A new group's event numbers start above those of any earlier group.
@@ -275,6 +281,8 @@ class Server(ServerFields, ServerContext):
         """Schedule a TICK (a no-op log entry) for the next lease expiry.
 
         Leases expire on time even without it. The TICK only frees their memory and emits the expiry events.
+
+        Has a compiled twin in ``ext/cluster/_fast_batch.pxi``.
         """
         deadline = self.table.next_deadline()
         if deadline < 0:

@@ -150,13 +150,18 @@ class Journal(JournalFields):
         """The index up to which all entries are durable.
 
         This is less than the first index if no entry is durable, and 0 if the log is empty.
+
+        Is inlined or skipped by a compiled twin in ``ext/cluster/_fast_journal.pxi``.
         """
         if not self._entries:
             return 0
         return self._entries[0][INDEX] - 1 + bisect_left(self._starts, self._log.settled)
 
     def add(self, command: bytes, index: int, term: int) -> None:
-        """Append one entry. Raises ValueError if ``index`` does not follow the last one."""
+        """Append one entry. Raises ValueError if ``index`` does not follow the last one.
+
+        Has a compiled twin in ``ext/cluster/_fast_journal.pxi``.
+        """
         if self._log.next_index not in (0, index):
             raise ValueError(f"entry {index} cannot follow entry {self._log.next_index - 1}")
         self._starts.append(self._log.append(r.ENTRY, index, term, command))
@@ -283,6 +288,8 @@ class Journal(JournalFields):
         This applies only to durability "process". It does nothing with durability "fsync", or while the next segment
         file is being created. Check ``durable_index`` afterward, and call ``sync`` if it is behind.
 
+        Has a compiled twin in ``ext/cluster/_fast_journal.pxi``.
+
         Raises:
             OSError: the write failed, so the entries must not be acknowledged. ``on_error`` is called as well.
         """
@@ -293,6 +300,8 @@ class Journal(JournalFields):
 
         Calls made during a running sync share the next one (group commit). ``done`` is never called after an error or
         after ``close``.
+
+        Has a compiled twin in ``ext/cluster/_fast_journal.pxi``.
         """
         self._log.sync(done)
 

@@ -169,6 +169,8 @@ class SegmentLog(SegmentLogFields):
         """Buffer one record and return its position.
 
         After an I/O error, the position still advances but nothing is buffered.
+
+        Has a compiled twin in ``ext/cluster/_fast_journal.pxi``.
         """
         segment = self._segments[-1]
         size = r.RECORD_BYTES + len(data)
@@ -193,6 +195,8 @@ class SegmentLog(SegmentLogFields):
 
         Does nothing with durability "fsync", or if their segment file does not exist yet. Raises OSError if the write
         fails. None of the records is then durable, and ``on_error`` is called as well.
+
+        Has a compiled twin in ``ext/cluster/_fast_journal.pxi``.
         """
         if self._synced:
             return
@@ -213,6 +217,8 @@ class SegmentLog(SegmentLogFields):
         """Call ``done`` once all records so far are durable, which may be immediately.
 
         ``done`` is never called after an error or after ``close``.
+
+        Has a compiled twin in ``ext/cluster/_fast_journal.pxi``.
         """
         if self.failed is not None:
             return
@@ -311,6 +317,7 @@ class SegmentLog(SegmentLogFields):
     # followed by a sync or has to create the file.
 
     def _write(self, writes: Sequence[_Write]) -> None:
+        """Is inlined or skipped by a compiled twin in ``ext/cluster/_fast_journal.pxi``."""
         for segment, offset, records in writes:
             if not segment.begun:
                 self._make(segment)
@@ -396,6 +403,7 @@ class SegmentLog(SegmentLogFields):
     # Syncing and removing segments.
 
     def _start_group(self) -> None:
+        """Has a compiled twin in ``ext/cluster/_fast_journal.pxi``."""
         group = self._writes
         self._group = group
         self._group_end = self.end
@@ -411,6 +419,7 @@ class SegmentLog(SegmentLogFields):
             self._work.submit(lambda: self._write_and_settle(group), self._group_done)
 
     def _group_done(self, error: BaseException | None) -> None:
+        """Has a compiled twin in ``ext/cluster/_fast_journal.pxi``."""
         self._sync_s = self.sync_s
         callbacks, self._group_callbacks, self._group = self._group_callbacks, [], None
         if error is not None:
@@ -438,7 +447,10 @@ class SegmentLog(SegmentLogFields):
         self.settled = self.end
 
     def _drop(self, keep_from: int) -> None:
-        """Remove the segments that end at or before ``keep_from``. The records that supersede them must be durable."""
+        """Remove the segments that end at or before ``keep_from``. The records that supersede them must be durable.
+
+        Has a compiled twin in ``ext/cluster/_fast_journal.pxi``.
+        """
         count = 0
         while count + 1 < len(self._segments) and self._segments[count].end <= keep_from:
             count += 1

@@ -39,7 +39,10 @@ class EpochClock:
         self.offset_ms = offset_ms
 
     def compare(self, time_ms: int, wall_ms: int, *, leading: bool) -> None:
-        """Update the offset if it is unknown or the leader's wall clock was adjusted. Called after applying a batch."""
+        """Update the offset if it is unknown or the leader's wall clock was adjusted. Called after applying a batch.
+
+        Has a compiled twin in ``ext/cluster/_fast_batch.pxi``.
+        """
         offset = wall_ms - time_ms
         known = self.offset_ms
         if known is None or (leading and abs(offset - known) > CLOCK_SET_MS):
@@ -89,7 +92,10 @@ class EventHistory(EventHistoryFields):
         self.clock = EpochClock(wall_ms - time_ms if wall_ms else None)
 
     def add(self, events: bytes, next_event: int, time_ms: int) -> None:
-        """Store the events of a batch applied at cluster time ``time_ms``. ``next_event`` is the next unused number."""
+        """Store the events of a batch applied at cluster time ``time_ms``. ``next_event`` is the next unused number.
+
+        Has a compiled twin in ``ext/cluster/_fast_batch.pxi``.
+        """
         self._batches.append((self.next, events, time_ms, self.clock))
         self._bytes += len(events) + BATCH_COST_BYTES
         self.next = next_event

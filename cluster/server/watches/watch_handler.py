@@ -144,7 +144,10 @@ class WatchHandler(WatchHandlerFields):
             self._reply(key[0], rid, reply)
 
     def events_added(self) -> None:
-        """Schedule a pass that checks new events and sends pending replies, if there are any."""
+        """Schedule a pass that checks new events and sends pending replies, if there are any.
+
+        Has a compiled twin in ``ext/cluster/_fast_batch.pxi``.
+        """
         if not self._scheduled and (self._due or self._behind() is not None):
             self._scheduled = True
             self._env.call_soon(self._work)

@@ -122,6 +122,9 @@ def fingerprint(source: str, names: Mapping[str, Any]) -> str:
     return hashlib.sha256(ascii(_shape(ast.parse(textwrap.dedent(source)).body, names)).encode()).hexdigest()[:16]
 
 
+def functions() -> list[Any]:
+    return [*(vars(owner)[name] for owner, names in COMPILED.items() for name in names), *HELPERS]
+
+
 def fingerprints() -> dict[str, str]:
-    listed = [vars(owner)[name] for owner, names in COMPILED.items() for name in names]
-    return {each.__qualname__: fingerprint(inspect.getsource(each), each.__globals__) for each in (*listed, *HELPERS)}
+    return {each.__qualname__: fingerprint(inspect.getsource(each), each.__globals__) for each in functions()}

@@ -15,7 +15,7 @@ from tenure.cluster.raft.follower import FollowerLog
 from tenure.cluster.raft.node import RaftNode
 from tenure.cluster.server.connections import ClientConnections
 from tenure.cluster.server.watches.events import EpochClock
-from tests.ext.twins.fingerprints import STORED, fingerprint, fingerprints
+from tests.ext.twins.fingerprints import STORED, fingerprint, fingerprints, functions
 from tests.support.project_files import files, read
 
 pytestmark = pytest.mark.quick
@@ -46,6 +46,14 @@ def test_functions_with_twins_match_stored_fingerprints() -> None:
     stored, now = json.loads(STORED.read_text()), fingerprints()
     changed = sorted(name for name in stored.keys() | now.keys() if stored.get(name) != now.get(name))
     assert not changed, f"update the twin of {', '.join(changed)} in ext/cluster/, then run 'python -m tests.ext.twins'"
+
+
+def test_exactly_the_functions_with_twins_say_so_in_their_docstrings() -> None:
+    mention = re.compile(r"compiled twin in ``(ext/[^`]+)``")
+    assert not [each.__qualname__ for each in functions() if not mention.search(each.__doc__ or "")]
+    named = [file for name in files("cluster", suffixes=(".py",)) for file in mention.findall(read(name))]
+    assert len(named) == len(functions())
+    assert set(named) <= set(files("ext", suffixes=(".pxi",)))
 
 
 def test_fingerprint_ignores_comments_annotations_and_imports() -> None:
