@@ -2,6 +2,9 @@
 
 The ``ssl`` module reveals those dates only after a successful handshake, so not for a certificate that has expired or
 is not valid yet. This module only sees local files that OpenSSL has loaded.
+
+The package ``cryptography`` is no substitute. Clients load certificates too, and must not pay for its import. It also
+refuses or warns of files that OpenSSL accepts, such as authorities with trust settings or with the serial number 0.
 """
 
 from __future__ import annotations
