@@ -59,6 +59,7 @@ def test_a_deployment_after_one_error_in_each_slot_is_no_problem(service: Servic
     service.wait(10)
     for replica in old:
         replica.close()
+    assert problems_during(service, 30) == {""}
     start_group(service, database, 3)
     assert problems_during(service, 130) == {""}
 
