@@ -79,8 +79,8 @@ def _draw_small_service(draw: random.Random, seconds: float, *, is_endless: bool
     script = in_form(healthy(kind, workers, seconds), is_endless=is_endless, is_blocking=draw.random() < 0.5)
     if draw.random() < 0.5:
         script = replace(script, has_timeout=False, timeout_s=LATE_AFTER_S)
-    # Only a heartbeat can stop a supervisor's thread. In other work, it would hide that nothing else does.
-    return replace(script, keys=3, heartbeat_comes_first=kind == "supervisor" and script.is_blocking)
+    # A heartbeat before each call would hide that nothing else stops the work after a freeze.
+    return replace(script, keys=3, heartbeat_comes_first=False)
 
 
 def draw_failing_script(seed: int) -> Script:
@@ -106,7 +106,9 @@ def draw_frozen_script(seed: int) -> Script:
     for _ in range(draw.choice((1, 2))):
         freezes.append(Freeze(now, draw.choice((4, 9, 15, 15, 40, 90)), in_work=draw.random() < 0.3))
         now += freezes[-1].seconds + draw.randint(30, 60)
-    return replace(_draw_small_service(draw, now, is_endless=draw.random() < 0.6), freezes=tuple(freezes))
+    script = _draw_small_service(draw, now, is_endless=draw.random() < 0.6)
+    # Only a cancellation can stop a loop that does not check ``stop`` when it wakes up.
+    return replace(script, freezes=tuple(freezes), sleeps_plainly=not script.is_blocking and draw.random() < 0.5)
 
 
 def draw_unstoppable_script(seed: int) -> Script:
@@ -114,7 +116,9 @@ def draw_unstoppable_script(seed: int) -> Script:
     draw = random.Random(f"unstoppable {seed}")
     seconds = draw.choice((50, 150, 150))
     script = replace(_draw_small_service(draw, BEFORE_S + seconds, is_endless=True), ignores_stop_from=BEFORE_S)
-    if script.kind in ("plain", "weighted") or draw.random() < 0.6:
+    if draw.random() < 0.5:
+        script = replace(script, ignores_stop_in_loop=True, heartbeat_comes_first=True)
+    if script.kind in ("plain", "weighted") or draw.random() < 0.4:
         return replace(script, freezes=(Freeze(BEFORE_S, 15, in_work=False),))
     everybody = script.phases[0].conditions
     return replace(script, phases=phases_of((BEFORE_S, (Condition.ABSENT, *everybody[1:])), (seconds, everybody)))
@@ -127,7 +131,7 @@ def draw_pauses_script(seed: int) -> Script:
     script = replace(_draw_small_service(draw, pause_s + 100, is_endless=False), pause_s=pause_s)
     if draw.random() < 0.6:
         return with_outage(script, Condition.RAISES, pause_s + 200)
-    if script.is_blocking and script.kind != "supervisor" and not script.has_timeout:
+    if script.kind != "supervisor" and not script.has_timeout:
         # A loop may wait for ``stop`` for as long as it likes.
         return replace(script, is_endless=True)
     return replace(script, error_every_s=60.0)

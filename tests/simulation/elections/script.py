@@ -96,7 +96,9 @@ class Script:
         error_every_s: until the last phase, a single healthy call raises this long after the previous one did.
         step_downs: when an operator asks a leader to step down.
         backend_outages: when tenure's own backend goes down, and when it returns.
+        sleeps_plainly: an endless function checks ``stop`` only before it sleeps, and begins another call afterwards.
         ignores_stop_from: an endless function that is told to stop after this time goes on until the last phase.
+        ignores_stop_in_loop: it does so in its usual loop, with heartbeats. Otherwise nothing can interrupt it.
     """
 
     kind: str
@@ -114,6 +116,7 @@ class Script:
     is_endless: bool = False
     heartbeat_comes_first: bool = True
     has_steps: bool = False
+    sleeps_plainly: bool = False
     # Only the simulation plays the following.
     is_blocking: bool = False
     error_every_s: float = math.inf
@@ -122,6 +125,7 @@ class Script:
     backend_outages: tuple[tuple[float, float], ...] = ()
     freezes: tuple[Freeze, ...] = ()
     ignores_stop_from: float = math.inf
+    ignores_stop_in_loop: bool = False
 
     @property
     def slots(self) -> int:

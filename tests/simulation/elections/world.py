@@ -33,6 +33,7 @@ class SimulatedWorker(Worker):
         self._application = Process(world.timeline, self._io.name)
         world.processes.append(self._application)
         self._parts = [self._io, self._application]
+        self._ignored_since: dict[object, float] = {}
         super().__init__(world.script, replica, coordinator)
         world.workers.append(self)
         self._application.spawn(self._live())
@@ -94,12 +95,26 @@ class SimulatedWorker(Worker):
             # They wake up in any order.
             part.freeze(seconds + self._world.timeline.random.uniform(0, 0.005))
 
+    @property
+    def _ignores_stop(self) -> bool:
+        return self.script.ignores_stop_from <= self.now() < self.script.repaired_at and not self._world.has_ended
+
     async def _loop(self, key: str, stop: Any) -> None:
         try:
             await super()._loop(key, stop)
         finally:
-            if self.script.ignores_stop_from <= self.now() < self.script.repaired_at and not self._world.has_ended:
+            if stop in self._ignored_since:
+                self._world.judge.overruns.append((self._ignored_since.pop(stop), self.now()))
+            if self._ignores_stop and not self.script.ignores_stop_in_loop:
                 await self.uninterrupted(self._go_on())
+
+    async def _wait(self, stop: Any, seconds: float) -> bool:
+        has_to_stop = await super()._wait(stop, seconds)
+        if has_to_stop and self._ignores_stop and self.script.ignores_stop_in_loop:
+            self._ignored_since.setdefault(stop, self.now())
+            await self.sleep(seconds)
+            return False
+        return has_to_stop
 
     async def _go_on(self) -> None:
         log.info("%.2f %s does not stop", self.now(), self._io.name)
