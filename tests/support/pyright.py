@@ -12,10 +12,10 @@ import pytest
 import tenure
 
 
-def rejected_lines(source: str, tmp_path: Path) -> set[int]:
+def rejected_lines(source: str, tmp_path: Path, mode: str = "standard") -> set[int]:
     pytest.importorskip("basedpyright")
     settings = {
-        "typeCheckingMode": "standard",
+        "typeCheckingMode": mode,
         "pythonVersion": "3.10",
         "enableTypeIgnoreComments": False,
         "extraPaths": [str(Path(tenure.__file__).parent.parent)],

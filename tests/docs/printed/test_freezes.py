@@ -21,7 +21,7 @@ RECORD = """\
 """
 LOOPS = {
     "endless": "def consume(stop):\n    while not stop.wait(1):\n",
-    "endless-asyncio": "def consume():\n    while True:\n        await asyncio.sleep(1)\n",
+    "endless-asyncio": "def consume(stop):\n    while not await stop.wait(1):\n",
 }
 
 
