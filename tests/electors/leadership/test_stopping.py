@@ -228,6 +228,20 @@ def test_loop_that_ignores_stop_keeps_its_lease_and_is_reported(
     assert not second.times
 
 
+def test_work_that_was_done_during_a_slow_handover_is_not_overdue_afterwards(service: Service) -> None:
+    async def work() -> None:
+        for _ in range(200):
+            await asyncio.sleep(1)
+            tenure.heartbeat()
+
+    first = Replica(service, work, late_after=120)
+    Replica(service, consume, late_after=120)
+    service.wait(40)
+    first.close()
+    service.wait(162)
+    assert problems_during(service, 40) == {""}
+
+
 @pytest.mark.shows("T1")
 def test_no_handler_of_a_repeated_call_is_cancelled_by_the_refusals_of_the_others(service: Service) -> None:
     results: list[object] = []

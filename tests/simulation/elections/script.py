@@ -181,7 +181,7 @@ class Script:
         lines += [f"{self.pause_s=} {self.timeout_s=} {self.hung_keys=} {self.call_s=} {self.slow_failure_s=}"]
         lines += [f"{self.error_every_s=} {self.backend_outages=} {self.restarts=} {self.freezes=}"]
         lines += [f"{self.is_endless=} {self.is_blocking=} {self.heartbeat_comes_first=} {self.ignores_stop_from=}"]
-        lines += [f"{self.step_downs=} {self.slow_crash_s=}"]
+        lines += [f"{self.step_downs=} {self.slow_crash_s=} {self.sleeps_plainly=} {self.ignores_stop_in_loop=}"]
         lines += [f"{each.began:6.0f} s: {' | '.join(one.value for one in each.conditions)}" for each in self.phases]
         return "\n".join(lines).replace("self.", "")
 
