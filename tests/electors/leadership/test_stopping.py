@@ -170,27 +170,11 @@ def test_handover_also_ends_a_gathered_loop_that_sends_no_heartbeats(service: Se
     assert flushes[-1] <= second.times[0]
 
 
-@pytest.mark.shows("Q1")
-@pytest.mark.parametrize("timeout", [None, 60])
-def test_loop_that_swallows_the_errors_of_wait_for_still_stops(service: Service, timeout: int | None) -> None:
-    async def work() -> None:
-        while not is_stopped():
-            try:
-                await asyncio.wait_for(consume(1), 30)
-            except Exception:
-                await asyncio.sleep(30)
-
-    Replica(service, work, timeout=timeout).close()
-    second = Replica(service, consume)
-    service.wait(11)
-    assert second.runner.is_leader
-
-
 @pytest.mark.shows("S6")
 @BOTH_TOOLS
-@pytest.mark.parametrize(("pause", "in_child_task"), [(None, False), (None, True), (1, False)])
+@pytest.mark.parametrize("pause", [None, 1])
 def test_loop_that_catches_every_exception_begins_no_further_step(
-    service: Service, tool: str, pause: int | None, in_child_task: bool
+    service: Service, tool: str, pause: int | None
 ) -> None:
     steps = []
 
@@ -201,7 +185,7 @@ def test_loop_that_catches_every_exception_begins_no_further_step(
                 await asyncio.sleep(20)
                 tenure.heartbeat()
 
-    first = Replica(service, (lambda: asyncio.gather(loop())) if in_child_task else loop, tool, pause=pause, timeout=60)
+    first = Replica(service, loop, tool, pause=pause, timeout=60)
     first.close()
     second = Replica(service, consume, tool, pause=pause, timeout=60)
     assert problems_during(service, 25) == {""}

@@ -43,6 +43,7 @@ class AsyncStopEvent:
         """Set the event, and wake up every task that waits for it. Thread-safe."""
         self._is_set = True
         for waiter in self._waiters.copy():
+            # Unlike ``set_result``, this may be repeated.
             call_loop(waiter.get_loop(), waiter.cancel)
 
     def is_set(self) -> bool:
