@@ -24,7 +24,7 @@ def test_work_leaves_a_broken_replica_and_is_reported_only_if_all_fail(tmp_path:
         first = the_one_of([reader.start("exec python consumer.py")], "leader.elected")
         second = the_one_of([reader.start("exec python consumer.py")], "leader.standby")
         reader.save(f"broken-{first.process.pid}", "")
-        the_one_of([first], "leader.standing_aside name=consumer for_s=30")
+        the_one_of([first], "leader.backing_off name=consumer for_s=30")
         the_one_of([second], "leader.elected")
         eventually(lambda: "(recovered) ConnectionError" in reader.run("tenure elections"), 60)
         assert "no problems" in reader.run("tenure health")

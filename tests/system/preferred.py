@@ -147,7 +147,7 @@ class Machines:
             return sorted(int(term.worker[0]) for term in self.terms() if term.last > recently) == best
 
         try:
-            # A replica that has been frozen several times as leader stands aside.
+            # A replica that has been frozen several times as leader backs off.
             eventually(best_lead, LONGEST_S + PATIENCE_S, f"the ranks {best} lead")
         except AssertionError:
             print_line("\n".join(self.log.read_text().splitlines()[-60:]), sys.stderr)

@@ -107,7 +107,7 @@ def test_step_down_applies_only_to_the_leader_that_the_admin_saw(url: str, admin
     with tenure.LeaderLatch(admin, "web/replaced") as latch:
         assert latch.wait(30)
         assert latch.lease is not None
-        order = {"name": "web/replaced", "token": latch.lease.token - 1, "aside": 0}
+        order = {"name": "web/replaced", "token": latch.lease.token - 1, "backoff": 0}
         refused = httpx.post(f"{url}/api/step-down", json=order, headers=ACTION_HEADERS, auth=ADMIN)
         assert (refused.status_code, "no longer leads" in refused.json()["error"]) == (409, True)
 

@@ -96,7 +96,7 @@ def test_a_dead_node_and_a_failing_leader_are_shown_and_then_the_lost_quorum(
     assert not re.search(r"\w{8}(-\w{4}){3}", browser.text("#members").replace(machine.host_name(), ""))
     browser.screenshots("default-zones")
     browser.press("Overview")
-    # A killed replica takes its unpublished failures with it, and the others stand aside before they fail again.
+    # A killed replica takes its unpublished failures with it, and the others back off before they fail again.
     failing = "price-feed The leader's function has failed"
     browser.sees("#problems", failing)
 
@@ -321,7 +321,7 @@ def test_a_thousand_elections(browser: Browser, tmp_path: Path, stack: ExitStack
     assert not browser.text("#pages")
 
 
-def test_hung_work_and_a_replica_that_stands_aside_are_shown(browser: Browser, stack: ExitStack) -> None:
+def test_hung_work_and_a_replica_that_backs_off_are_shown(browser: Browser, stack: ExitStack) -> None:
     coordinator = stack.enter_context(tenure.local(node_id="web-1:7"))
     socket_answers = threading.Event()
 
@@ -336,10 +336,10 @@ def test_hung_work_and_a_replica_that_stands_aside_are_shown(browser: Browser, s
     stack.callback(socket_answers.set)
     browser.open(stack.enter_context(serving(coordinator)), VIEWER)
     browser.sees(row("price-feed"), "Led", "web-1:7")
-    without_loop(request_step_down(coordinator, "price-feed", aside_s=600))
+    without_loop(request_step_down(coordinator, "price-feed", backoff_s=600))
     browser.sees(row("price-feed"), "Hung")
     browser.press("price-feed")
-    browser.sees("main", "web-1:7 reports: The work for 'price-feed' makes no progress", "Standing aside web-2:7")
+    browser.sees("main", "web-1:7 reports: The work for 'price-feed' makes no progress", "Backing off web-2:7")
     browser.screenshots("hung")
 
 

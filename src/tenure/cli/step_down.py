@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 from tenure._options import Parser, open_coordinator
 from tenure._settings import CLIENT, JSON, Option, count, seconds
 from tenure.cli.output import emit, emit_json, printable
-from tenure.core.limits import ASIDE_MAX_S, MAX_LEADERS_MAX
+from tenure.core.limits import MAX_LEADERS_MAX, STEP_DOWN_MAX_S
 from tenure.core.plain import plain
 from tenure.runtime.errors import CoordinationError
 from tenure.runtime.steps import without_loop
@@ -58,7 +58,7 @@ def declare(parser: Parser) -> None:
             Option(
                 "--for",
                 "seconds for which the leader's replica stays out of the election, unless nobody else is left",
-                seconds(0, ASIDE_MAX_S),
+                seconds(0, STEP_DOWN_MAX_S),
                 0.0,
                 metavar="S",
                 named="TENURE_STEP_DOWN_FOR",

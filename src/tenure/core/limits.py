@@ -55,7 +55,7 @@ RESTORES_RECORD: Final = "tenure/restores"
 # The prefix of the leases that the candidates of strategic elections hold.
 CANDIDATE_LEASES: Final = "tenure.candidate/"
 # The longest time for which a leader that steps down can be asked to stay out of the election.
-ASIDE_MAX_S: Final = 24 * 3600
+STEP_DOWN_MAX_S: Final = 24 * 3600
 
 
 def is_listed(name: str, prefix: bytes = b"") -> bool:

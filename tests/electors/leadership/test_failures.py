@@ -1,4 +1,4 @@
-"""Tests for standing aside after a failure: the rules, and then replicas of several workers that follow them."""
+"""Tests for backing off after a failure: the rules, and then replicas of several workers that follow them."""
 
 from __future__ import annotations
 
@@ -45,21 +45,21 @@ def test_second_crash_counts_as_a_failure(ends_in_order: bool, waits: list[int])
     record = FailureRecord(now=5000)
     for token, wait_s in enumerate(waits, 1):
         record.begin(TermMarker("a", 0, token), fills_in=False)
-        assert record.aside_s("a") == wait_s
+        assert record.backoff_s("a") == wait_s
         if ends_in_order:
             record.end(TermMarker("a", 0, token))
     assert not record.open_terms
 
 
 @pytest.mark.parametrize(("successor", "wait_s"), [("better", 0), ("worse", 30)])
-def test_preferred_replica_that_twice_does_not_take_over_stands_aside(successor: str, wait_s: int) -> None:
+def test_preferred_replica_that_twice_does_not_take_over_backs_off(successor: str, wait_s: int) -> None:
     record = FailureRecord(now=5000)
     term = TermMarker("worse", 0, 1)
     for token in (2, 3):
         record.end(term, offered_to="better")
         term = TermMarker(successor, 0, token)
         record.begin(term, fills_in=False)
-    assert record.aside_s("better") == wait_s
+    assert record.backoff_s("better") == wait_s
 
 
 def test_free_lease_goes_to_the_replica_that_failed_longest_ago() -> None:
@@ -68,7 +68,7 @@ def test_free_lease_goes_to_the_replica_that_failed_longest_ago() -> None:
         record.fail(TermMarker(replica, 0, 1))
     allowed = [[each for each in "abc" if record.may_fill_in(each, vacant_s)] for vacant_s in (0, 2, 4)]
     assert allowed == [["b"], ["b", "c"], ["a", "b", "c"]]
-    assert record.aside_s("a") == 30
+    assert record.backoff_s("a") == 30
 
 
 def fail_in_four_workers(leaders: Leaders, sick: dict[str, Any], healthy: dict[str, Any]) -> threading.Event:

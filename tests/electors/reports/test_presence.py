@@ -360,7 +360,7 @@ def test_a_holder_without_a_latch_can_be_asked_to_step_down(
         assert lease is not None
         holder.elected(lease)
         tenure_fake.clock.advance(2)
-        await request_step_down(tenure_fake.aio, "a", aside_s=7)
+        await request_step_down(tenure_fake.aio, "a", backoff_s=7)
         tenure_fake.clock.advance(reporter.STEP_DOWN_POLL_S)
         assert await asked == (lease.token, 7)
         eventually(lambda: f"election.step_down name=a token={lease.token}" in caplog.text, WITHIN_S)

@@ -36,7 +36,7 @@ class Shop:
         self._release = release
         self._journal = os.open(journal, os.O_WRONLY | os.O_APPEND)
         self._url = os.environ.get("TENURE_CONNECT")
-        # Each process has a new name, like a pod of a Deployment. A replica that crashed twice would stand aside.
+        # Each process has a new name, like a pod of a Deployment. A replica that crashed twice would back off.
         node_id = f"{replica}-{os.getpid()}"
         self._coordinator = tenure.connect(node_id=node_id) if self._url else tenure.join(node_id=node_id)
         self._orders = tenure.job(self._coordinator, "orders", lease_time=LEASE_S)(self._fulfill)

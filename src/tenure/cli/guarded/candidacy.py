@@ -91,8 +91,8 @@ class Candidacy:
         except CoordinationError as error:
             report_problem(error.detail, f"the lease {lease.name!r} will be free when it expires")
 
-    def _step_down(self, token: int, aside_s: float) -> None:
-        self._campaign.step_down(aside_s)
+    def _step_down(self, token: int, backoff_s: float) -> None:
+        self._campaign.step_down(backoff_s)
         self._requested_tokens.put_nowait(token)
 
     async def _requested(self, lease: AsyncLease) -> bool:

@@ -43,9 +43,9 @@ class ProcessList:
         self._lease: AsyncLease | None = None
         self._published: dict[str, object] = {}
 
-    async def publish(self, *, is_aside: bool, failing: Iterable[str]) -> None:
+    async def publish(self, *, is_backing_off: bool, failing: Iterable[str]) -> None:
         """Join, or change what the others see. Metadata cannot change, so that takes a new lease."""
-        metadata = {"member": self.id, "replica": self._replica, "aside": is_aside, "origin": self._origin}
+        metadata = {"member": self.id, "replica": self._replica, "aside": is_backing_off, "origin": self._origin}
         metadata["failing"] = " ".join(sorted(map(checksum, failing)))
         if self._lease is not None and self._lease.remaining() and metadata == self._published:
             return
