@@ -11,7 +11,7 @@ FOUND = {
     "votes that were sent before a restart do not elect the node": ("raft", "pieces", 1194),
     "a removed node with an unapplied addition is not added again": ("raft", "members", 1433),
     "the hung workers of a replica do not take a key in turn": ("elections", "supervisor", 1),
-    "a crashing replica that fills in is reported": ("elections", "supervisor", 24),
+    "a crashing replica that leads as a fallback is reported": ("elections", "supervisor", 24),
     "a process that backs off does not pass its keys to its siblings": ("elections", "supervisor", 89),
     "an address that is no longer listed does not keep many replicas from agreeing": ("group", "split-many", 8),
     "a replica that returns just after its removal causes no warning": ("group", "planned", 20261232),

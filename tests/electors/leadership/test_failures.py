@@ -44,7 +44,7 @@ def test_wait_after_a_long_attempt_doubles_from_4_to_16_attempts() -> None:
 def test_second_crash_counts_as_a_failure(ends_in_order: bool, waits: list[int]) -> None:
     record = FailureRecord(now=5000)
     for token, wait_s in enumerate(waits, 1):
-        record.begin(TermMarker("a", 0, token), fills_in=False)
+        record.begin(TermMarker("a", 0, token), as_fallback=False)
         assert record.backoff_s("a") == wait_s
         if ends_in_order:
             record.end(TermMarker("a", 0, token))
@@ -58,7 +58,7 @@ def test_preferred_replica_that_twice_does_not_take_over_backs_off(successor: st
     for token in (2, 3):
         record.end(term, offered_to="better")
         term = TermMarker(successor, 0, token)
-        record.begin(term, fills_in=False)
+        record.begin(term, as_fallback=False)
     assert record.backoff_s("better") == wait_s
 
 
@@ -66,7 +66,7 @@ def test_free_lease_goes_to_the_replica_that_failed_longest_ago() -> None:
     record = FailureRecord()
     for record.now, replica in ((5000, "a"), (5001, "b"), (5002, "c"), (5003, "a")):
         record.fail(TermMarker(replica, 0, 1))
-    allowed = [[each for each in "abc" if record.may_fill_in(each, vacant_s)] for vacant_s in (0, 2, 4)]
+    allowed = [[each for each in "abc" if record.may_be_fallback(each, vacant_s)] for vacant_s in (0, 2, 4)]
     assert allowed == [["b"], ["b", "c"], ["a", "b", "c"]]
     assert record.backoff_s("a") == 30
 
