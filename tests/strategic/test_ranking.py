@@ -1,4 +1,4 @@
-"""Table tests for whose turn it is in a strategic election, and for which leader gives way."""
+"""Table tests for whose turn it is in a strategic election, and for which leader yields."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def test_choice_says_why_better_candidates_do_not_lead() -> None:
         ("m3* a1*", 2, False),
     ],
 )
-def test_only_the_worst_leader_gives_way_to_a_strictly_better_standby(
+def test_only_the_worst_leader_yields_to_a_strictly_better_standby(
     candidates: str, max_leaders: int, steps_down: bool
 ) -> None:
     assert (preemption_in(RankedStrategy(), view(*candidates.split()), "m", max_leaders, 30) is None) == steps_down
@@ -85,6 +85,6 @@ def test_waiting_counts_from_the_last_work_to_the_last_sign_of_life(
     assert preemption_in(RankedStrategy(), view("m2*", a=better), "m", 1, 30) == expected
 
 
-def test_leader_that_became_ineligible_gives_way() -> None:
+def test_leader_that_became_ineligible_yields() -> None:
     strategy = ScoredStrategy(lambda candidate, _: 1 / candidate.rank)
     assert preemption_in(strategy, view("m0*", "b9*", "a5"), "m", 2, 30) is None

@@ -1,4 +1,4 @@
-"""The rules of strategic elections: whose turn it is to take a free slot, and which leader should give way.
+"""The rules of strategic elections: whose turn it is to take a free slot, and which leader should yield.
 
 These functions do no I/O.
 """
