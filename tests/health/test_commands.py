@@ -8,7 +8,7 @@ import pytest
 
 import tenure
 from tenure.core.values import Outcome
-from tenure.electors.reports.records import COMMAND_STEADY_S, STEADY_S
+from tenure.electors.reports.records import COMMAND_STABLE_S, STABLE_S
 from tenure.electors.reports.reporter import ElectionReporter
 from tests.electors.support_presence import Fleet, elections
 from tests.electors.support_presence import fleet as fleet
@@ -49,7 +49,7 @@ class Replicas:
         return seen
 
 
-@pytest.mark.parametrize("lifetime_s", [5, 200, COMMAND_STEADY_S - STEP_S])
+@pytest.mark.parametrize("lifetime_s", [5, 200, COMMAND_STABLE_S - STEP_S])
 def test_command_that_keeps_dying_is_reported_without_a_gap(fleet: Fleet, lifetime_s: float) -> None:
     replicas = Replicas(fleet)
     for _ in range(3):
@@ -61,13 +61,13 @@ def test_command_that_keeps_dying_is_reported_without_a_gap(fleet: Fleet, lifeti
     assert (election.kind, election.last_success, election.slots) == ("command", None, ())
 
 
-def test_command_that_dies_after_running_steadily_does_not_page(fleet: Fleet) -> None:
+def test_command_that_dies_after_a_stable_run_does_not_page(fleet: Fleet) -> None:
     replicas = Replicas(fleet)
     for _ in range(4):
-        assert not any(replicas.run(COMMAND_STEADY_S + STEP_S))
+        assert not any(replicas.run(COMMAND_STABLE_S + STEP_S))
 
 
-@pytest.mark.parametrize(("lifetime_s", "proof_s"), [(5, STEADY_S), (45, 90)])
+@pytest.mark.parametrize(("lifetime_s", "proof_s"), [(5, STABLE_S), (45, 90)])
 def test_problem_ends_when_the_command_outlasts_its_failures_and_returns_with_the_next(
     fleet: Fleet, lifetime_s: float, proof_s: float
 ) -> None:
@@ -117,5 +117,5 @@ def test_slots_recover_as_soon_as_a_single_command_does(fleet: Fleet, broken_slo
     assert fleet.problems() == FAILING
     for number in range(broken_slots, 2):
         start(number, fails=False)
-    fleet.advance(STEADY_S + STEP_S)
+    fleet.advance(STABLE_S + STEP_S)
     assert fleet.problems() == FAILING * broken_slots

@@ -59,7 +59,7 @@ ABANDONED_S = 120.0
 # A leader's slot may be without a success for ``late_after``, but at least this long, beyond its pause.
 LATE_MIN_S = 120.0
 # An endless call shows its success only after this long.
-STEADY_S = 30.0
+STABLE_S = 30.0
 # Four terms that end unplanned within this time are a ticket, which stays for two more at the same pace.
 FLAPPING_TERMS, FLAPPING_S = 4, 600.0
 # The tolerance for the beginning and the end of such a problem.
@@ -351,7 +351,7 @@ class Judge:
         if script.kind == "supervisor":
             return False
         # The first success of an endless call is not known at once.
-        known_at = now - REPORTING_S - (STEADY_S if script.is_endless else 0.0)
+        known_at = now - REPORTING_S - (STABLE_S if script.is_endless else 0.0)
         for slot in range(script.slots):
             entries = [each for each in self._between(0.0, known_at) if each.slot == slot]
             done_at = max((each.at + script.pause_s for each in entries if each.done), default=0.0)
