@@ -27,7 +27,7 @@ from tenure.runtime.steps import settled
 
 TTL_S: Final = 30.0
 CLAIM_TIMEOUT_S: Final = 1.0
-# How often a candidate looks again while better ones have their turn, and otherwise. Most changes wake it sooner.
+# How often a candidate polls while better ones have their turn, and otherwise. Most changes wake it sooner.
 TURN_POLL_S: Final = 0.1
 POLL_S: Final = 1.0
 PASSED_MAX: Final = 8
