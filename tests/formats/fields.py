@@ -18,7 +18,7 @@ from tenure.electors.reports import records, unfinished_keys
 from tests.formats import job_samples, store_samples
 
 KINDS: Final[dict[str, Any]] = {
-    "report's heading": records.Heading,
+    "report's header": records.Header,
     "report's entry": records.ElectionEntry,
     "request to step down": records.StepDown,
     "unfinished key": unfinished_keys.UnfinishedKey,

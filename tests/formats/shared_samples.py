@@ -72,7 +72,7 @@ from tests.formats.store_samples import digest_of_code
 
 STORED: Final = Path(__file__).with_name("shared.json")
 
-HEADING: Final = reports.Heading(reports.FORMAT, 100.5, granting=90.5)
+HEADER: Final = reports.Header(reports.FORMAT, 100.5, granting=90.5)
 ENTRY: Final = reports.ElectionEntry(
     "consumer",
     "leader",
@@ -159,9 +159,9 @@ def replica() -> Samples:
 
 
 def elections() -> Samples:
-    heading, _, body = without_loop(reports.encoded(HEADING, [ENTRY])).partition(b"\n")
+    header, _, body = without_loop(reports.encoded(HEADER, [ENTRY])).partition(b"\n")
     # Two implementations of zlib may compress the same text differently.
-    yield "election report", [heading.decode(), zlib.decompress(body).decode()]
+    yield "election report", [header.decode(), zlib.decompress(body).decode()]
     yield "requests to step down", reports.encoded_step_downs([STEP_DOWN]).decode()
     yield "keys of election reports", [each.decode() for each in (reports.PROCESSES, reports.PAST, reports.STEP_DOWNS)]
     yield "key of an unfinished key's record", unfinished_keys.record_key("tenants", "acme").decode()

@@ -12,7 +12,7 @@ from tenure.core.values import Record
 from tenure.electors.reports import records as reports
 from tenure.jobs.model import values
 from tests.formats import fields
-from tests.formats.shared_samples import ARGUMENTS, ENTRY, HEADING, STEP_DOWN, samples, stored
+from tests.formats.shared_samples import ARGUMENTS, ENTRY, HEADER, STEP_DOWN, samples, stored
 from tests.support.project_files import ROOT
 
 pytestmark = [pytest.mark.quick, pytest.mark.shows("S8")]
@@ -33,12 +33,12 @@ def test_fields_of_every_stored_kind_are_described() -> None:
 
 
 def stored_report(*more_lines: str) -> list[reports.ElectionEntry]:
-    heading, line = stored()["election report"]
-    value = f"{heading}\n".encode() + zlib.compress("".join([*more_lines, line]).encode())
+    header, line = stored()["election report"]
+    value = f"{header}\n".encode() + zlib.compress("".join([*more_lines, line]).encode())
     report = reports.ElectionReport.of(b"key", Record(value, 1, None))
     assert report is not None
-    assert report.heading == HEADING
-    return list(report.entries(HEADING.at))
+    assert report.header == HEADER
+    return list(report.entries(HEADER.at))
 
 
 def test_stored_election_report_is_read() -> None:

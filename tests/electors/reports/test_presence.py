@@ -169,9 +169,9 @@ def test_an_unreadable_entry_is_logged_and_hides_no_other(monkeypatch: pytest.Mo
     monkeypatch.setattr(reports, "log_unreadable", logged.append)
     broken: Any = "many"
     entries = [reports.ElectionEntry("a", "latch", active=broken), reports.ElectionEntry("b", "latch")]
-    heading = reports.Heading(reports.FORMAT, 1.0)
-    _, _, body = without_loop(reports.encoded(heading, entries)).partition(b"\n")
-    assert [each.name for each in reports.ElectionReport(b"key", 1, heading, body).entries(1.0)] == ["b"]
+    header = reports.Header(reports.FORMAT, 1.0)
+    _, _, body = without_loop(reports.encoded(header, entries)).partition(b"\n")
+    assert [each.name for each in reports.ElectionReport(b"key", 1, header, body).entries(1.0)] == ["b"]
     assert len(logged) == 1
 
 
@@ -181,7 +181,7 @@ def test_a_report_that_is_too_large_loses_details_before_elections() -> None:
     def stored_entries(count: int) -> list[reports.ElectionEntry]:
         failures = [reports.Failures("web", randomness.randbytes(100).hex(), 1, 1.0, (1.0,)) for _ in range(count)]
         entries = [reports.ElectionEntry(f"name-{n}", "latch", failures=each) for n, each in enumerate(failures)]
-        value = without_loop(reports.encoded(reports.Heading(reports.FORMAT, 1.0), entries))
+        value = without_loop(reports.encoded(reports.Header(reports.FORMAT, 1.0), entries))
         assert len(value) <= RECORD_VALUE_MAX_BYTES
         report = reports.ElectionReport.of(b"", Record(value, 1, None))
         assert report is not None
