@@ -163,7 +163,10 @@ def elections() -> Samples:
     # Two implementations of zlib may compress the same text differently.
     yield "election report", [header.decode(), zlib.decompress(body).decode()]
     yield "requests to step down", reports.encoded_step_downs([STEP_DOWN]).decode()
-    yield "keys of election reports", [each.decode() for each in (reports.PROCESSES, reports.PAST, reports.STEP_DOWNS)]
+    yield (
+        "keys of election reports",
+        [each.decode() for each in (reports.PROCESSES, reports.ARCHIVE, reports.STEP_DOWNS)],
+    )
     yield "key of an unfinished key's record", unfinished_keys.record_key("tenants", "acme").decode()
     yield "intervals of election reports", [reports.HEARTBEAT_S, reports.SILENT_S]
     yield "leases of candidates", [roster_name("consumer"), roster_name("x" * 255)]

@@ -167,7 +167,7 @@ def _details(election: ElectionStatus) -> str:
         ("hung", election.hang),
         ("warning", election.warning),
         *(("notice", notice) for notice in election.notices),
-        ("cannot compete", election.obstacle),
+        ("cannot compete", election.acquire_error),
         ("last error", _error_summary(error) if error else ""),
         ("failed on", f"{error.node_id} at {moment(error.at)}" if error else ""),
         ("last active", moment(election.last_active)),

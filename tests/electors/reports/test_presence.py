@@ -75,7 +75,7 @@ def test_a_killed_leader_is_never_a_standby_and_its_lease_is_said_to_have_expire
     assert elections(fleet.observer)["consumer"].lost_leases == expired
     assert sorted(fleet.participants("consumer")) == list(others)
 
-    # A new process moves the dead one's report into the past.
+    # A new process moves the dead one's report into the archive.
     fleet.advance(reports.SILENT_S)
     fleet.latch("d")
     assert elections(fleet.observer)["consumer"].lost_leases == expired
@@ -199,14 +199,18 @@ def test_an_entry_that_is_seen_twice_counts_once() -> None:
     assert reports.merged([entry, entry]) == entry
 
 
-def test_a_report_of_format_1_with_fields_of_a_later_release_stays_readable(fleet: Fleet) -> None:
+@pytest.mark.parametrize(("version", "problems"), [(1, []), (2, ["election/consumer:failing"]), (3, [])])
+def test_a_report_with_unknown_fields_is_read_unless_its_format_differs(
+    fleet: Fleet, version: int, problems: list[str]
+) -> None:
     line = (
         b'{"name":"consumer","kind":"latch","node_id":"web","at":9,"died":9,"later":1,'
         b'"terms":[{"token":1,"slot":0,"joined":7,"began":8,"ended":9,"end":"failed"}],'
         b'"failures":{"node_id":"web","message":"KeyError","total":3,"first":5,"times":[9]}}\n'
     )
-    fleet.observer.records.put("tenure.election/past", b'{"format":1,"at":9,"ended":true}\n' + zlib.compress(line))
-    assert fleet.problems() == ["election/consumer:failing"]
+    header = b'{"format":%d,"at":9,"ended":true}\n' % version
+    fleet.observer.records.put("tenure.election/archive", header + zlib.compress(line))
+    assert fleet.problems() == problems
 
 
 def test_the_records_are_out_of_sight(fleet: Fleet) -> None:
@@ -222,9 +226,9 @@ def test_the_records_are_out_of_sight(fleet: Fleet) -> None:
     assert [each.name for each in fleet.observer.leases()] == ["consumer"]
 
 
-@pytest.mark.parametrize("value", [b"", b"[]\n", b'{"format":2,"at":1}\n', b'{"format":1,"at":1}\nnot compressed'])
+@pytest.mark.parametrize("value", [b"", b"[]\n", b'{"format":3,"at":1}\n', b'{"format":2,"at":1}\nnot compressed'])
 def test_unreadable_records_are_ignored(fleet: Fleet, value: bytes) -> None:
-    for key in (reports.PROCESSES + b"other", reports.PAST, reports.STEP_DOWNS):
+    for key in (reports.PROCESSES + b"other", reports.ARCHIVE, reports.STEP_DOWNS):
         fleet.observer.records.put(key.decode(), value)
     fleet.latch("web")
     fleet.leader()

@@ -19,7 +19,7 @@ EXCUSED_CALLS: Final = 2
 UNFINISHED_KEPT: Final = 8
 
 
-class Pace(NamedTuple):
+class ExpectedInterval(NamedTuple):
     """The ``pause`` and ``late_after`` of a leader, in seconds. An endless function has a pause of 0."""
 
     pause: float
@@ -61,13 +61,13 @@ def merged_progress(parts: Iterable[SlotProgress]) -> tuple[SlotProgress, ...]:
     return tuple(merged)
 
 
-def overdue_at(progress: SlotProgress, pace: Pace, counted_from: float) -> float:
+def overdue_at(progress: SlotProgress, expected_interval: ExpectedInterval, counted_from: float) -> float:
     """Return from when a slot is overdue, unless it succeeds first or its running call goes on.
 
     Args:
         counted_from: no success was expected before this time.
     """
-    due = max(counted_from, progress.succeeded + pace.pause) if progress.succeeded else counted_from
+    due = max(counted_from, progress.succeeded + expected_interval.pause) if progress.succeeded else counted_from
     excused_s = sum(sorted(call.seconds for call in progress.unfinished)[-EXCUSED_CALLS:])
     # A rollout may leave the work without a process for ``NO_WORKER_S``.
-    return due + max(pace.late_after, NO_WORKER_S) + excused_s
+    return due + max(expected_interval.late_after, NO_WORKER_S) + excused_s

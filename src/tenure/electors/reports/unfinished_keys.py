@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 from tenure.core.codec import MALFORMED, Codec
 from tenure.core.requests import Requests
 from tenure.core.values import Record
-from tenure.electors.reports.progress import EXCUSED_CALLS, Pace, SlotProgress, UnfinishedCall, overdue_at
+from tenure.electors.reports.progress import EXCUSED_CALLS, ExpectedInterval, SlotProgress, UnfinishedCall, overdue_at
 from tenure.electors.reports.records import UNFINISHED_KEYS, log_unreadable
 
 # How many further keys a message lists.
@@ -57,7 +57,7 @@ class UnfinishedKey(NamedTuple):
         if self.interrupted < EXCUSED_CALLS:
             return False
         progress = SlotProgress(0, unfinished=(*self.longest, self._latest_call(now)))
-        return self.in_crash_loop or now > overdue_at(progress, Pace(0.0, self.late_after), self.since)
+        return self.in_crash_loop or now > overdue_at(progress, ExpectedInterval(0.0, self.late_after), self.since)
 
     def _latest_call(self, until: float) -> UnfinishedCall:
         return UnfinishedCall(self.token, round(until - self.began))
