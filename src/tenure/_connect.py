@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from tenure.cluster.net.secrets import Secret
     from tenure.cluster.net.tls import Tls
 
-log = logs.Logger(__name__)
+logger = logs.Logger(__name__)
 
 P = ParamSpec("P")
 
@@ -123,7 +123,9 @@ def open_client(
         with delaying_forks():
             from tenure.cluster.local import open_local
 
-        log.warning_once("backend.local hint='local' coordinates only this process, so every process is its own leader")
+        logger.warning_once(
+            "backend.local hint='local' coordinates only this process, so every process is its own leader"
+        )
         # Every local coordinator is already isolated from all others, so the namespace is ignored.
         return Coordinator(open_local(node_id))
     if namespace is not None:

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from tenure.cluster.net.secrets import Secrets
     from tenure.cluster.net.tls import Tls
 
-log = logs.Logger(__name__)
+logger = logs.Logger(__name__)
 
 Variables: TypeAlias = Mapping[str, str]
 PREFIX: Final = "TENURE_"
@@ -297,7 +297,7 @@ def log_misspellings(environ: Variables) -> None:
             meant = next((key for key in similar if key.startswith(name)), similar[0])
             guesses.append(f"{PREFIX}{name} is ignored; did you mean {PREFIX}{meant}?")
     if guesses:
-        log.warning_once("settings.unknown hint=%s", " ".join(guesses))
+        logger.warning_once("settings.unknown hint=%s", " ".join(guesses))
 
 
 # Which backend the settings select.
@@ -384,7 +384,7 @@ def check_replaced_target(target: object, source: str, replaced: str) -> None:
             f"remove {source} from the code, and set {CONNECT.variable}=sqlite:///tenure.db on your laptop",
         )
     hint = f"{CONNECT.variable} is ignored, because {source} selects another backend; remove one of them"
-    log.warning_once("settings.ignored hint=%s", hint)
+    logger.warning_once("settings.ignored hint=%s", hint)
 
 
 def _listed(value: object) -> set[str]:

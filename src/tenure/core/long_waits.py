@@ -7,7 +7,7 @@ from typing import Final
 from tenure.runtime import logs
 from tenure.runtime.call_loop import CallLoop
 
-log = logs.Logger(__name__)
+logger = logs.Logger(__name__)
 
 LONG_WAIT_S: Final = 5.0
 
@@ -47,4 +47,4 @@ class LongWaits:
                 self._start_timer(began)
                 return
             self.end(waiter)
-            log.info("lock.waiting name=%s waited_s=%.0f", name, now - began)
+            logger.info("lock.waiting name=%s waited_s=%.0f", name, now - began)

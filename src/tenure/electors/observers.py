@@ -23,7 +23,7 @@ from tenure.runtime import logs
 from tenure.runtime.env import entropy
 from tenure.runtime.errors import OUTAGE, LeaseLostError, LossReason
 
-log = logs.Logger(__name__)
+logger = logs.Logger(__name__)
 
 _RUN_ID_BYTES: Final = 16
 
@@ -52,7 +52,7 @@ class Listeners:
             getattr(listener, method)(event)
         except BaseException as error:
             # Catch SystemExit too, because it would stop the queue's thread.
-            log.exception(
+            logger.exception(
                 "listener.failed listener=%s call=%s name=%s token=%s",
                 type(listener).__name__, method, event.name, event.token,
             )  # fmt: skip

@@ -12,7 +12,7 @@ from tenure.core.values import WORKER_VERSION
 from tenure.runtime import logs
 from tenure.runtime.errors import UsageError
 
-log = logs.Logger(__name__)
+logger = logs.Logger(__name__)
 
 OnLost = Literal["cancel", "signal"]
 NodeId = str | Callable[[], str]
@@ -77,7 +77,7 @@ class ElectionOptions:
         object.__setattr__(self, "lease_time", lease_s)
         object.__setattr__(self, "min_lease_time", _seconds(self.min_lease_time))
         if lease_s < _RECOMMENDED_LEASE_MIN_S:
-            log.warning_once(
+            logger.warning_once(
                 "options.short_lease lease_time_s=%g advised_s=%g: the lease may expire during a backend failover",
                 lease_s,
                 _RECOMMENDED_LEASE_MIN_S,

@@ -20,7 +20,7 @@ from tenure.runtime import logs
 from tenure.runtime.env import boot_clock
 from tenure.runtime.forks import PerProcess
 
-log = logs.Logger(__name__)
+logger = logs.Logger(__name__)
 
 # A program may define a job for each of its tenants, and only submit to them.
 REMEMBERED_MAX: Final = 100
@@ -97,7 +97,7 @@ def check_served(served: Collection[object]) -> None:
 
     if names := [name for name, each in program.unstarted.copy().items() if is_forgotten(each)]:
         hint = "this process will not run it; pass each to tenure.serve, or define it in another module"
-        log.warning_once("work.not_served names=%s hint=%s", ",".join(names), hint)
+        logger.warning_once("work.not_served names=%s hint=%s", ",".join(names), hint)
         for name in names:
             program.unstarted.pop(name, None)
 
@@ -108,12 +108,12 @@ def _check_at_exit() -> None:
         return
     if names := [name for name, at in program.unclosed.copy().items() if boot_clock() - at < AT_ONCE_S]:
         hint = "start() does not block, and the program has ended; call tenure.serve instead"
-        log.warning("work.closed_at_exit names=%s hint=%s", ",".join(names), hint)
+        logger.warning("work.closed_at_exit names=%s hint=%s", ",".join(names), hint)
     if program.has_started or program.has_delegated or any(map(_SUBCOMMAND.fullmatch, sys.argv[1:])):
         return
     if names := [name for name, each in program.unstarted.copy().items() if each.is_in_script]:
         hint = "pass each to tenure.serve; in a web application, start tenure as the page for your framework shows"
-        log.warning("work.never_started names=%s hint=%s", ",".join(names), hint)
+        logger.warning("work.never_started names=%s hint=%s", ",".join(names), hint)
 
 
 def _ends_as_a_plain_script() -> bool:

@@ -20,7 +20,7 @@ from tenure.runtime.masking import describe
 from tenure.runtime.steps import without_loop
 from tenure.runtime.threads import DaemonThread, call_user_code
 
-log = logs.Logger(__name__)
+logger = logs.Logger(__name__)
 
 # How often the leader polls for "run now" requests and writes the run history.
 POLL_S: Final = 2.0
@@ -35,9 +35,9 @@ PENDING_RUNS_MAX: Final = 10_000
 def log_retry(name: str, error: Exception) -> None:
     """An outage, a lost lease or a shutdown is routine here. Any other error is a bug that hides problems."""
     if isinstance(error, CoordinationError):
-        log.info("job.retry name=%s error=%s", name, error)
+        logger.info("job.retry name=%s error=%s", name, error)
     else:
-        log.warning("job.retry name=%s error=%s", name, error, exc_info=error)
+        logger.warning("job.retry name=%s error=%s", name, error, exc_info=error)
 
 
 class SchedulerEntry(NamedTuple):
@@ -199,7 +199,7 @@ class SchedulerListing:
         if suspect or lease.confidence == "lost":
             id = run_id(requested_ms)
             reason = "lost_writes" if suspect else "lease_lost"
-            log.warning("job.skipped name=%s first=%s last=%s reason=%s", name, id, id, reason)
+            logger.warning("job.skipped name=%s first=%s last=%s reason=%s", name, id, id, reason)
         else:
             call_user_code(run)
 

@@ -9,7 +9,7 @@ from tenure.electors.leadership.latch import LeaderLatch
 from tenure.integrations._listing import TIMEOUT_S, SchedulerListing, log_retry
 from tenure.runtime import logs
 
-log = logs.Logger(__name__)
+logger = logs.Logger(__name__)
 
 # A leader has this long to list its entries.
 CHECK_S: Final = 15.0
@@ -67,5 +67,5 @@ class StandbyCheck:
                 f"If it belongs to another program, give each program its own {self._setting}."
             )
         if message and not self._message:
-            log.warning("election.name_shared name=%s hint=%s", self._name, message)
+            logger.warning("election.name_shared name=%s hint=%s", self._name, message)
         self._message = message

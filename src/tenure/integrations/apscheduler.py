@@ -44,7 +44,7 @@ with extra("apscheduler"):
 
 __all__ = ["AsyncIOScheduler", "BackgroundScheduler", "BlockingScheduler"]
 
-log = logs.Logger(__name__)
+logger = logs.Logger(__name__)
 
 NAME: Final = "apscheduler"
 # APScheduler's default ``misfire_grace_time``, which is shorter than a failover.
@@ -279,7 +279,7 @@ class _LeaderMixin(BaseScheduler):
         finally:
             self._in_round = False
         if view.postponed is not None:
-            log.warning("apscheduler.postponed name=%s reason=%s", self._leader_name, view.postponed)
+            logger.warning("apscheduler.postponed name=%s reason=%s", self._leader_name, view.postponed)
         elif view.failure is None:
             self._on_time_since = began
             self._sweep(began, lease)
@@ -290,12 +290,12 @@ class _LeaderMixin(BaseScheduler):
     def _step_down_after_failure(self, failure: Exception, now: float) -> bool:
         if abs(now - self._error_logged_at) > self.jobstore_retry_interval:
             self._error_logged_at = now
-            log.error("apscheduler.failed name=%s", self._leader_name, exc_info=failure)
+            logger.error("apscheduler.failed name=%s", self._leader_name, exc_info=failure)
         # Do not step down while jobs are running, because they keep the lease anyway. Also limit how often this
         # happens, so that the lease does not bounce between processes that all have the same fault.
         if self._busy() or abs(now - self._stepped_down) <= self.jobstore_retry_interval:
             return False
-        log.warning("apscheduler.stepped_down name=%s", self._leader_name)
+        logger.warning("apscheduler.stepped_down name=%s", self._leader_name)
         self._stepped_down = now
         self._leave()
         return True

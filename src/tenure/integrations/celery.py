@@ -33,7 +33,7 @@ with extra("celery"):
 
 __all__ = ["Scheduler"]
 
-log = logs.Logger(__name__)
+logger = logs.Logger(__name__)
 
 # How often a waiting beat checks whether it should stop, and retries an unavailable backend or broker.
 POLL_S: Final = 1.0
@@ -120,7 +120,7 @@ class Scheduler(beat.Scheduler):
             wait: float = super().tick(*args, **kwargs)
         except CoordinationError as error:
             # No task was sent, so due entries stay due, either for this beat or for the next leader.
-            log.warning("celery.postponed name=%s reason=%s", self._name, error)
+            logger.warning("celery.postponed name=%s reason=%s", self._name, error)
             self._token = 0
             wait = POLL_S
         self._just_sent = self._just_sent and not wait
@@ -147,14 +147,14 @@ class Scheduler(beat.Scheduler):
         # Initialize these lazy attributes now. Otherwise Celery does it between writing the first record and sending
         # its task, which widens the window in which a crash loses that task.
         _ = self.app.backend, self.app.amqp.router, self.app.amqp.send_task_message
-        log.info("celery.candidate name=%s hint=this beat sends no tasks until it is elected leader", self._name)
+        logger.info("celery.candidate name=%s hint=this beat sends no tasks until it is elected leader", self._name)
         latch.start()
         self._latch = latch
         return latch
 
     def _step_down(self, reason: object) -> None:
         """Release the lease so that another beat can lead. The next tick rejoins if the broker is reachable."""
-        log.warning("celery.stepped_down name=%s reason=%s", self._name, reason)
+        logger.warning("celery.stepped_down name=%s reason=%s", self._name, reason)
         latch, self._latch, self._just_sent = self._latch, None, False
         if latch is not None:
             latch.close()
@@ -192,7 +192,7 @@ class Scheduler(beat.Scheduler):
         self._token = lease.token
         assert self._listing is not None
         self._listing.lead(lease)
-        log.info("celery.elected name=%s token=%d", self._name, lease.token)
+        logger.info("celery.elected name=%s token=%d", self._name, lease.token)
 
     def _restore(self, entry: Any, value: bytes | None) -> None:
         began, count = self._initial.setdefault(entry.name, (entry.last_run_at, entry.total_run_count))
@@ -273,7 +273,7 @@ class Scheduler(beat.Scheduler):
                 next_run = datetime.now(timezone.utc) + entry.schedule.remaining_estimate(entry.last_run_at)
             except Exception as error:
                 # Custom schedule classes may not implement ``remaining_estimate``.
-                log.warning_once(
+                logger.warning_once(
                     "job.next_run_unknown name=%s error=%s hint=the health check cannot tell when it is overdue",
                     entry.name,
                     describe(error),

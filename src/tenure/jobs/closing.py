@@ -27,7 +27,7 @@ from tenure.runtime.steps import without_loop
 if TYPE_CHECKING:
     from tenure.jobs.worker.served import ServedJob
 
-log = logs.Logger(__name__)
+logger = logs.Logger(__name__)
 
 # After the last run has ended, closing waits this long for the worker to unregister from the backend.
 UNREGISTER_WAIT_S: Final = 2.0
@@ -100,7 +100,7 @@ def _close_at_exit(**_: object) -> None:
     jobs = [each for each in _active.get().copy() if each.served is not None]
     for each in jobs:
         if each.is_pending(blocking=True) and not each.job.local.stopping.is_set():
-            log.warning("job.closed_at_exit name=%s reason=%s", each.job.name, "the main thread has ended")
+            logger.warning("job.closed_at_exit name=%s reason=%s", each.job.name, "the main thread has ended")
     without_loop(_close(jobs, CLOSE_JOBS_S, blocking=True))
 
 

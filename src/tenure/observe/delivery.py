@@ -19,7 +19,7 @@ from tenure.runtime.forks import PerProcess
 from tenure.runtime.io_thread import threads_stopped
 from tenure.runtime.threads import DaemonThread, call_user_code
 
-log = logs.Logger(__name__)
+logger = logs.Logger(__name__)
 
 T = TypeVar("T")
 
@@ -63,7 +63,7 @@ class DeliveryQueue(Generic[T]):
             return
         if entries.qsize() >= QUEUED_MAX:
             if self.dropped == 0:
-                log.warning(
+                logger.warning(
                     "%s.full queued=%d hint=the consumer is too slow, so new entries are dropped",
                     self._log_prefix,
                     QUEUED_MAX,

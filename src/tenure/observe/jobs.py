@@ -32,7 +32,7 @@ __all__ = [
     "remove_job_observer",
 ]
 
-log = logs.Logger(__name__)
+logger = logs.Logger(__name__)
 
 CallKind = Literal["attempt", "step", "on_error"]
 CallOutcome = Literal["done", "failed", "timeout", "in_doubt", "postponed", "cancelled", "interrupted"]
@@ -155,7 +155,7 @@ class GuardedObserver:
             if method not in self._logged:
                 self._logged.add(method)
                 name = type(self.observer).__name__
-                log.exception("job.observer_failed observer=%s method=%s", name, method, extra=log_fields())
+                logger.exception("job.observer_failed observer=%s method=%s", name, method, extra=log_fields())
             return None
 
 

@@ -17,7 +17,7 @@ from tenure.runtime import logs
 from tenure.runtime.errors import UsageError
 from tenure.runtime.masking import error_text
 
-log = logs.Logger(__name__)
+logger = logs.Logger(__name__)
 
 Self = TypeVar("Self", bound="History")
 Status = Literal["acquired", "completed", "failed", "lost", "cancelled", "skipped", "unled"]
@@ -197,7 +197,7 @@ class _Sink:
         except BaseException:
             # Catch SystemExit too, because it would end the delivery thread and all later records would be lost.
             self.failed += count
-            log.exception("history.failed sink=%s records=%d", type(self._sink).__name__, count)
+            logger.exception("history.failed sink=%s records=%d", type(self._sink).__name__, count)
 
 
 def _record(event: ElectionEvent, status: Status) -> RunRecord:

@@ -17,7 +17,7 @@ from typing import Any, Final
 from tenure.runtime import logs
 from tenure.runtime.threads import DaemonThread, call_user_code
 
-log = logs.Logger(__name__)
+logger = logs.Logger(__name__)
 
 WORKERS_MAX: Final = 256
 # The same upper limit as Python's default executor.
@@ -87,7 +87,7 @@ class ThreadPool:
                 else:
                     job()
             except BaseException:
-                log.exception("worker.task_failed pool=%s", self._name)
+                logger.exception("worker.task_failed pool=%s", self._name)
             # Drop the reference, so that the job's objects are not kept alive while the thread is idle.
             del job
 

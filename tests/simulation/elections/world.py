@@ -23,7 +23,7 @@ from tests.simulation.jobs.backends import Network, SimulatedNode, SimulatedStor
 from tests.simulation.jobs.processes import Process, Timeline
 from tests.simulation.violation import raise_violations
 
-log = logging.getLogger("simulation")
+logger = logging.getLogger("simulation")
 
 
 class SimulatedWorker(Worker):
@@ -54,7 +54,7 @@ class SimulatedWorker(Worker):
             self._world.timeline.at(RESTART_S, self._world.start_worker, self.replica)
 
     def restart(self) -> None:
-        log.info("%.2f %s is terminated", self.now(), self._io.name)
+        logger.info("%.2f %s is terminated", self.now(), self._io.name)
         self._application.call_soon(self.terminated.set)
         self._world.timeline.at(TERMINATION_S, self._exit)
 
@@ -62,7 +62,7 @@ class SimulatedWorker(Worker):
         world = self._world
         if not world.error_at <= self.now() < self.script.repaired_at:
             return False
-        log.info("%.2f %s has a harmless error", self.now(), self._io.name)
+        logger.info("%.2f %s has a harmless error", self.now(), self._io.name)
         world.error_at = self.now() + self.script.error_every_s
         return True
 
@@ -71,7 +71,7 @@ class SimulatedWorker(Worker):
 
     def record(self, entry: Entry) -> None:
         if not self._world.has_ended:
-            log.info("%.2f %s slot=%d token=%d %s done=%s is_lost=%s", *entry)
+            logger.info("%.2f %s slot=%d token=%d %s done=%s is_lost=%s", *entry)
             self._world.judge.entries.append(entry)
 
     def block(self, seconds: float) -> None:
@@ -89,7 +89,7 @@ class SimulatedWorker(Worker):
         await super()._succeed(lease)
 
     def _freeze(self, seconds: float) -> None:
-        log.info("%.2f %s is frozen for %g s", self.now(), self._io.name, seconds)
+        logger.info("%.2f %s is frozen for %g s", self.now(), self._io.name, seconds)
         self._world.judge.freezes.append((self.now(), self.now() + seconds))
         for part in self._parts:
             # They wake up in any order.
@@ -117,7 +117,7 @@ class SimulatedWorker(Worker):
         return has_to_stop
 
     async def _go_on(self) -> None:
-        log.info("%.2f %s does not stop", self.now(), self._io.name)
+        logger.info("%.2f %s does not stop", self.now(), self._io.name)
         began = self.now()
         while self.now() < self.script.repaired_at:
             await self._succeed(tenure.current_lease())
@@ -196,7 +196,7 @@ class World(Machines):
         self.has_ended = False
 
     def run(self) -> Judge:
-        log.info("%s", self.script)
+        logger.info("%s", self.script)
         for began, replica in self.script.starts():
             self.timeline.at(began + self.timeline.random.random(), self.start_worker, replica)
         for restart in self.script.restarts:
@@ -242,5 +242,5 @@ class World(Machines):
                 health = Health.of(self.timeline.now, await check_elections(coordinator))
             except CoordinationError as error:
                 health = Health(self.timeline.now, [f"unavailable: {error}"])
-            log.info("%.2f health %s", *health)
+            logger.info("%.2f health %s", *health)
             self.judge.health.append(health)

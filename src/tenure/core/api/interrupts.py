@@ -24,7 +24,7 @@ from tenure.core.api.lease import LeaseBase, release_all_soon
 from tenure.core.values import Outcome
 from tenure.runtime import logs
 
-log = logs.Logger(__name__)
+logger = logs.Logger(__name__)
 
 
 class LeaseGuard:
@@ -50,5 +50,7 @@ def if_never_exited(context_manager: object, name: str, abandon: Callable[[], ob
 
 
 def _never_exited(name: str, abandon: Callable[[], object]) -> None:
-    log.warning("lease.garbage_collected name=%s hint=its with block never exited, so the lease is released now", name)
+    logger.warning(
+        "lease.garbage_collected name=%s hint=its with block never exited, so the lease is released now", name
+    )
     abandon()

@@ -19,7 +19,7 @@ from tenure.electors.runs.tasks import AsyncLeaderElector
 from tenure.runtime import logs
 from tenure.runtime.errors import OUTAGE, CoordinationError, UsageError
 
-log = logs.Logger(__name__)
+logger = logs.Logger(__name__)
 
 Function = Callable[..., Any]
 FailureMode = Literal["raise", "skip", "run_anyway"]
@@ -57,11 +57,11 @@ class _DecoratedFunction:
         full_name = self.elector._full_name(name)
         if self._mode == "skip":
             RunReport(self.elector._listeners, full_name).settled("on_skipped", reason="unavailable", error=outage)
-            log.warning(
+            logger.warning(
                 "run.skipped name=%s: the backend is unavailable, and failure_mode is skip: %s", full_name, outage
             )
             return None
-        log.warning(
+        logger.warning(
             "run.without_lease name=%s: the backend is unavailable, and failure_mode lets it run without a lease: %s",
             full_name,
             outage,

@@ -15,7 +15,7 @@ from typing import Any, Final
 from tenure.core.api.lease import AsyncLease
 from tenure.runtime import logs
 
-log = logs.Logger(__name__)
+logger = logs.Logger(__name__)
 
 _LEASE_LOST_MESSAGE: Final = "the lease was lost"
 
@@ -96,7 +96,7 @@ class CancelOnLoss:
         if task.cancel(_LEASE_LOST_MESSAGE):
             self.has_cancelled = True
             lease = self._lease
-            log.warning("run.cancelled name=%s token=%d reason=%s", lease.name, lease.token, lease.lost.reason)
+            logger.warning("run.cancelled name=%s token=%d reason=%s", lease.name, lease.token, lease.lost.reason)
 
     def stop(self) -> None:
         unsubscribe, self._unsubscribe = self._unsubscribe, None
@@ -125,4 +125,4 @@ def call_loop(loop: asyncio.AbstractEventLoop, work: Callable[[], object]) -> No
     try:
         loop.call_soon_threadsafe(work)
     except RuntimeError:
-        log.debug("loop.closed: the event loop is closed, so the callback was dropped")
+        logger.debug("loop.closed: the event loop is closed, so the callback was dropped")

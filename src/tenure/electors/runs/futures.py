@@ -23,7 +23,7 @@ from tenure.runtime import logs
 from tenure.runtime.forks import exit_forked_child
 from tenure.runtime.thread_pool import run_in_pool
 
-log = logs.Logger(__name__)
+logger = logs.Logger(__name__)
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -172,7 +172,7 @@ def _cancel(inner: Future[Any]) -> None:
         try:
             inner.cancel()
         except BaseException:
-            log.exception("future.cancel_failed")
+            logger.exception("future.cancel_failed")
 
 
 class FutureLeaderGroupElector(BlockingGroupState, FutureLeaderElector):

@@ -19,7 +19,7 @@ from tenure.runtime.errors import CoordinationError
 Acquire = Callable[[ElectorRun[Any]], Awaitable[AsyncLease | None]]
 Work = Callable[[ElectorRun[Any], AsyncLease], Coroutine[Any, Any, None]]
 
-log = logs.Logger(__name__)
+logger = logs.Logger(__name__)
 
 
 async def lead(run: ElectorRun[Any], acquire: Acquire, work: Work, *, cancels: bool) -> None:
@@ -96,4 +96,4 @@ async def find_holder(run: ElectorRun[Any], aio: AsyncBaseCoordinator) -> None:
         run.holder = holder_of(await aio.state(run.name, timeout=HOLDER_TIMEOUT_S))
     except CoordinationError as error:
         # The holder is only informational, so a failed lookup should not turn a skipped run into an error.
-        log.debug("lease.holder_unknown name=%s error=%s", run.name, error)
+        logger.debug("lease.holder_unknown name=%s error=%s", run.name, error)

@@ -21,7 +21,7 @@ from tenure.observe.jobs import CallKind, JobFailure, log_fields, observers
 from tenure.runtime import logs
 from tenure.runtime.errors import CoordinationError
 
-log = logs.Logger(__name__)
+logger = logs.Logger(__name__)
 
 # How long a call may continue after its run is cancelled, so that a short step can finish and report its result.
 CANCEL_GRACE_S: Final = 0.5
@@ -206,7 +206,7 @@ class CallMonitor:
                 job.local.abandoned.add(invocation)
         if hangs:
             invocation.limit_waits.release_slots()
-            log.log(
+            logger.log(
                 limited(logging.WARNING, job.io.shared.failures_logged.add(claim.run, "abandoned")),
                 "job.abandoned name=%s id=%s hung_calls=%d", job.name, claim.run.id, len(job.local.abandoned),
                 extra=log_fields(invocation.observation.call),
@@ -254,7 +254,7 @@ class CallMonitor:
         self.start(work, error_handler(exception), "on_error")
         with contextlib.suppress(ClaimLost):
             if (failed := await self.outcome()) is not None:
-                log.log(
+                logger.log(
                     limited(logging.ERROR, job.io.shared.failures_logged.add(run, "on_error", failed.cause)),
                     "job.on_error_failed name=%s id=%s error=%s", job.name, run.id, failed,
                     exc_info=failed.cause, extra=log_fields(failed.call),
@@ -278,7 +278,7 @@ class CallMonitor:
         now = self._clock()
         if claim.job.local.stopping.is_set() and now >= self._log_at:
             self._log_at = now + STOPPING_LOG_S[1]
-            log.log(
+            logger.log(
                 self._log_level,
                 "job.delays_shutdown name=%s id=%s hint=its function is still running, or waiting for the backend to "
                 "save a step",

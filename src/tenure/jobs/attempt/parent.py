@@ -31,7 +31,7 @@ from tenure.jobs.storage import JobStorage
 from tenure.runtime import logs
 from tenure.runtime.text import common_prefix
 
-log = logs.Logger(__name__)
+logger = logs.Logger(__name__)
 
 AsyncF = TypeVar("AsyncF", bound=Callable[..., Coroutine[Any, Any, Any]])
 
@@ -167,4 +167,6 @@ def warn_of_used_ids(storage: JobStorage, job: str, listed: int, new: int) -> No
     parent = _parent(storage)
     if parent is not None and parent.run.origin.requested and parent.run.work.attempt <= 1 and new < listed:
         hint = "the other ids were in use, and a cancelled run keeps its id too; submit its work under a new one"
-        log.warning("job.ids_in_use name=%s parent=%s listed=%d new=%d hint=%s", job, parent.run.job, listed, new, hint)
+        logger.warning(
+            "job.ids_in_use name=%s parent=%s listed=%d new=%d hint=%s", job, parent.run.job, listed, new, hint
+        )

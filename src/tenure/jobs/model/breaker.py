@@ -10,7 +10,7 @@ from typing import Final, Literal
 
 from tenure.runtime import logs
 
-log = logs.Logger(__name__)
+logger = logs.Logger(__name__)
 
 CallOutcome = Literal["answered", "unknown"]
 """A call is ``"answered"`` if it returned or raised ``Cancel``, either of which shows that the service works."""
@@ -44,12 +44,12 @@ class CircuitBreaker:
     def record(self, job: str, outcome: CallOutcome, now: float) -> None:
         if outcome == "answered":
             if self.is_open:
-                log.info("job.circuit_closed name=%s after_s=%.0f", job, now - self._opened_at)
+                logger.info("job.circuit_closed name=%s after_s=%.0f", job, now - self._opened_at)
             self._unknown_calls = 0
             return
         self._unknown_calls += 1
         if self._unknown_calls == OPENS_AFTER:
             self._opened_at = now
             hint = "this worker starts one run at a time until a call succeeds"
-            log.warning("job.circuit_opened name=%s unknown_calls=%d hint=%s", job, OPENS_AFTER, hint)
+            logger.warning("job.circuit_opened name=%s unknown_calls=%d hint=%s", job, OPENS_AFTER, hint)
         self._paused_until = now + min(max(now - self._opened_at, PAUSE_MIN_S), PAUSE_MAX_S)

@@ -29,7 +29,7 @@ from tenure.runtime.errors import CoordinationError, VersionConflictError
 from tenure.runtime.steps import settled
 from tenure.runtime.waiters import TaskWaiter
 
-log = logs.Logger(__name__)
+logger = logs.Logger(__name__)
 T = TypeVar("T")
 
 RetryPredicate = Callable[[], bool]

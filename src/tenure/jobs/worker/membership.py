@@ -19,7 +19,7 @@ from tenure.jobs.worker.served import ServedJob
 from tenure.runtime import logs
 from tenure.runtime.errors import Unavailable
 
-log = logs.Logger(__name__)
+logger = logs.Logger(__name__)
 
 SKEW_WARNING_S: Final = 30.0
 # A worker waits almost indefinitely for shared resources, because giving up would lose its place in their queue.
@@ -117,7 +117,7 @@ class WorkerMembership:
     def check_clocks(self) -> None:
         wall, server = self._storage.clocks()
         if (skewed := abs(wall - server) > SKEW_WARNING_S) and not self._skewed:
-            log.warning(
+            logger.warning(
                 "job.clock_skew ahead_s=%.0f hint=this machine's clock differs from the server's", wall - server
             )
         if min(wall, server) < self._last_wall - 1.0:
@@ -156,7 +156,7 @@ class WorkerMembership:
         promises = storage.backend.promises
         if first and not job.options.single_attempt and promises.records == "may_lose_writes":
             hint = _REFUSED if may_lose_writes_unnoticed(promises) else _UNRECOGNIZED
-            log.warning("job.may_lose_writes name=%s store=%s hint=%s", job.name, promises.store, hint)
+            logger.warning("job.may_lose_writes name=%s store=%s hint=%s", job.name, promises.store, hint)
 
     async def advertise(self, worker: Worker) -> bool:
         """Update the worker's record. Return True if the record is new."""

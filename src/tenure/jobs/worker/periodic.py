@@ -13,7 +13,7 @@ from tenure.runtime import logs
 from tenure.runtime.env import Timer
 from tenure.runtime.errors import CoordinationError
 
-log = logs.Logger(__name__)
+logger = logs.Logger(__name__)
 T = TypeVar("T")
 
 RETRY_S: Final = 1.0
@@ -33,7 +33,7 @@ def log_retry(storage: JobStorage, name: str, error: BaseException) -> None:
     if now - retry_logged_at.get(name, -math.inf) >= RETRY_LOG_INTERVAL_S:
         retry_logged_at[name] = now
         unexpected = None if isinstance(error, CoordinationError) else error
-        log.log(logs.retry_level(error), "job.retry name=%s error=%s", name, error, exc_info=unexpected)
+        logger.log(logs.retry_level(error), "job.retry name=%s error=%s", name, error, exc_info=unexpected)
 
 
 class PeriodicTasks:

@@ -16,7 +16,7 @@ from tenure.recipes.supervision.unserved import Unserved
 from tenure.runtime import logs
 from tenure.runtime.errors import UsageError
 
-log = logs.Logger(__name__)
+logger = logs.Logger(__name__)
 
 Key = str | int | UUID
 KeySource = str | Callable[[], Awaitable[Set[Key]]]
@@ -41,7 +41,7 @@ def _by_text(values: Set[Key]) -> dict[str, Key]:
 
 def log_retry(name: str, error: BaseException, in_s: float) -> None:
     level = logs.retry_level(error)
-    log.log(level, "supervisor.retry name=%s in_s=%g error=%s: %s", name, in_s, type(error).__name__, error)
+    logger.log(level, "supervisor.retry name=%s in_s=%g error=%s: %s", name, in_s, type(error).__name__, error)
 
 
 class KeyList:

@@ -23,7 +23,7 @@ from tenure.runtime.private_files import create_private
 from tenure.stores.index import IndexEntry, first_due
 from tenure.stores.store import Document, Listed, Reserved, Seen, Store
 
-log = logs.Logger(__name__)
+logger = logs.Logger(__name__)
 
 PAGE: Final = 500
 TABLE: Final = """CREATE TABLE IF NOT EXISTS tenure_documents (
@@ -101,7 +101,7 @@ class SqliteStore(Store):
         self._run(INDEX, timeout)
         shared, _ = self._run(_IS_SHARED, timeout)
         if shared:
-            log.warning_once("store.shared_file path=%s hint=%s", self._path, _SHARED)
+            logger.warning_once("store.shared_file path=%s hint=%s", self._path, _SHARED)
         return Promises("sqlite", poll_interval=1.0, warnings=(_SHARED,) if shared else ())
 
     def setup(self) -> str:
