@@ -117,7 +117,7 @@ async def consume(stop):
             try:
                 async with asyncio.TaskGroup() as group:
                     for message in batch:
-                        group.create_task(send_async(message))
+                        group.create_task(asyncio.to_thread(send, message))
                 acknowledge(batch, [None] * len(batch))
             except Exception:
                 logging.exception("The batch has failed")

@@ -28,7 +28,7 @@ FORMS: list[tuple[Style, Handler]] = [
 INCIDENTS = [
     Consumer("return_exceptions", "to_thread", "checks_stop", catches_all=False, timeout=60, step_s=SHORT_S),
     Consumer("return_exceptions", "to_thread", "ignores_stop", catches_all=False, timeout=60, step_s=SHORT_S),
-    Consumer("TaskGroup", "coroutine", "checks_stop", catches_all=True, timeout=60, step_s=SHORT_S),
+    Consumer("TaskGroup", "to_thread", "checks_stop", catches_all=True, timeout=60, step_s=SHORT_S),
     Consumer("return_exceptions", "coroutine", "drains", catches_all=False, timeout=60, step_s=SHORT_S),
 ]
 # The full tier runs one row in so many. As a prime, this keeps in step with none of the columns.
