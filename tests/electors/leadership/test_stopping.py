@@ -9,6 +9,7 @@ import sys
 import pytest
 
 import tenure
+from tenure.electors.leadership.calls import REFUSED_HEARTBEATS_MAX
 from tenure.electors.leadership.stopping import CallRules, stop_times
 from tenure.electors.reports.status import request_step_down
 from tests.electors.leadership.support import NAME
@@ -239,6 +240,51 @@ def test_no_handler_of_a_repeated_call_is_cancelled_by_the_refusals_of_the_other
     assert [type(each) for each in results] == [tenure.NotLeaderError] * 20
 
 
+@pytest.mark.parametrize("step", ["wait_for", "task", "gather"])
+def test_repeated_call_that_goes_on_in_new_tasks_after_its_refusals_is_cancelled(service: Service, step: str) -> None:
+    errors: list[Exception] = []
+    acknowledged: list[object] = []
+
+    async def work() -> None:
+        while len(errors) < 1000:
+            try:
+                if step == "gather":
+                    results = await asyncio.gather(consume(1), consume(1), return_exceptions=True)
+                    errors.extend(each for each in results if isinstance(each, Exception))
+                    acknowledged.extend(each for each in results if not isinstance(each, Exception))
+                else:
+                    await (asyncio.wait_for(consume(1), 30) if step == "wait_for" else asyncio.create_task(consume(1)))
+            except Exception as error:
+                errors.append(error)
+
+    Replica(service, work, pause=1)
+    second = Replica(service, succeed, pause=60)
+    service.wait(15)
+    service.do(request_step_down(service.coordinator, NAME))
+    assert problems_during(service, 10) == {""}
+    assert second.times
+    assert len(errors) <= REFUSED_HEARTBEATS_MAX + 2
+    assert not any(acknowledged)
+
+
+def test_handlers_that_are_refused_in_turn_do_not_interrupt_one_that_is_working(service: Service) -> None:
+    finished = []
+
+    async def handle(turn: asyncio.Semaphore, seconds: int) -> None:
+        async with turn:
+            tenure.heartbeat()
+            await asyncio.sleep(seconds)
+
+    async def work() -> None:
+        turn = asyncio.Semaphore(2)
+        results = await asyncio.gather(handle(turn, 30), *(handle(turn, 1) for _ in range(50)), return_exceptions=True)
+        finished.append(results[0])
+
+    Replica(service, work, pause=1, timeout=60).close()
+    service.wait(35)
+    assert finished == [None]
+
+
 def test_children_of_a_repeated_call_each_finish_their_step(service: Service) -> None:
     finished = []
 
@@ -354,4 +400,16 @@ def test_plain_sleep_after_a_look_at_stop_is_reported_but_a_helper_that_waits_hi
 
     Replica(service, work, late_after=20)
     service.wait(30)
+    assert service.problems() == ["hung"]
+
+
+def test_waiting_for_stop_does_not_hide_a_task_whose_heartbeats_have_ceased(service: Service) -> None:
+    async def work() -> None:
+        task = asyncio.create_task(consume(10))
+        await STOP.get().wait()
+        await task
+
+    Replica(service, work, late_after=20)
+    assert problems_during(service, 25) == {""}
+    service.wait(15)
     assert service.problems() == ["hung"]
