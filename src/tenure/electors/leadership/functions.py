@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import sys
 from collections.abc import Awaitable, Callable
 from typing import Literal
 
@@ -43,7 +44,7 @@ def check_function(tool: Tool, name: str, function: Callable[..., object], *, is
 def check_parameters(what: str, function: Callable[..., object], names: tuple[str, ...], hint: str) -> None:
     """Raise UsageError unless the function can take one positional argument for each of the names."""
     try:
-        signature = inspect.signature(function, follow_wrapped=False)
+        signature = _signature(function)
         bound = signature.bind(*names)
     except ValueError:
         # Some built-in functions have no signature.
@@ -54,7 +55,17 @@ def check_parameters(what: str, function: Callable[..., object], names: tuple[st
         # In ``def work(dry_run=False)``, the event would silently pass for True.
         is_optional = signature.parameters[parameter].default is not inspect.Parameter.empty
         if argument == "stop" and is_optional and "stop" not in parameter:
+            hint = f"if it is meant for that, remove its default or name it stop; {hint}"
             raise UsageError(f"{what} would receive its stop event in the parameter {parameter!r}", hint)
+
+
+def _signature(function: Callable[..., object]) -> inspect.Signature:
+    if sys.version_info >= (3, 14):
+        import annotationlib
+
+        # Do not evaluate the annotations, whose names may be imported only for type checkers.
+        return inspect.signature(function, follow_wrapped=False, annotation_format=annotationlib.Format.STRING)
+    return inspect.signature(function, follow_wrapped=False)
 
 
 def call_coroutine(function: Callable[..., Awaitable[object]]) -> Awaitable[object]:
