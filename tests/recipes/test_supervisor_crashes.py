@@ -38,7 +38,8 @@ class Host:
         self.process.spawn(self.supervisor.run())
 
     async def _list(self, process: Process) -> list[str]:
-        await asyncio.sleep(self._listing_s)
+        if self._listing_s:
+            await asyncio.sleep(self._listing_s)
         if self.restarts is not None:
             self._service.timeline.at(next(self.restarts), self.start)
             process.kill()
@@ -113,3 +114,11 @@ def test_an_earlier_death_does_not_count_against_a_slow_start(
     for _ in range(15):
         service.wait(1)
         assert not service.problems()
+
+
+def test_a_new_supervisor_whose_listing_kills_its_process_at_once_is_a_problem(service: Service) -> None:
+    host = Host(service, "web", ["acme"], listing_s=0)
+    host.restarts = itertools.repeat(5)
+    host.start()
+    service.wait(45)
+    assert problems_during(service, 130) == {"unserved"}
