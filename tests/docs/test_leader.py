@@ -1,10 +1,8 @@
-"""Runs the ranked example and the server in docs/leader.md, and checks types. ``printed/`` runs the other examples."""
+"""Runs two examples of docs/leader.md, and checks the types of all. ``printed/`` runs the others."""
 
 from __future__ import annotations
 
-import contextlib
 import signal
-import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -25,19 +23,30 @@ def consume_batch():
     print("batch begins", flush=True)
     time.sleep(0.5)
 """
-SERVER_SHOP = """
-import os
+# Without a timeout, a handover would cancel a close that takes this long.
+LIBRARY_SHOP = """
+import asyncio
 
-def handle_connection(reader, writer):
-    writer.write(str(os.getpid()).encode())
-    writer.close()
+def note(event):
+    with open("record", "a") as record:
+        print(event, file=record)
+
+class Feed:
+    async def close(self):
+        await asyncio.sleep(11)
+        note("closed")
+
+async def start_price_feed():
+    note("started")
+    return Feed()
 """
 TYPED_SHOP = """
-import asyncio
+class Feed:
+    async def close(self) -> None: ...
 
 def consume_batch() -> None: ...
 async def handle_batch() -> None: ...
-async def handle_connection(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None: ...
+async def start_price_feed() -> Feed: return Feed()
 def list_tenants() -> list[str]: return []
 def aggregate(tenant: str) -> None: ...
 def publish(id: int, payload: str) -> None: ...
@@ -69,23 +78,20 @@ def test_ranked_consumer_runs_on_the_preferred_replica(tmp_path: Path) -> None:
         wait_for_more(second, "batch begins")
 
 
-def test_server_listens_only_in_the_leader_and_is_handed_over_without_a_cancellation(tmp_path: Path) -> None:
-    def answering_pid() -> int:
-        with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", reader.ports[0]), 30) as connection:
-            return int(connection.recv(100) or 0)
-        return 0
+def test_library_is_closed_before_the_next_leader_starts_it(tmp_path: Path) -> None:
+    def events() -> list[str]:
+        return (tmp_path / "record").read_text().split()
 
-    with Reader(tmp_path, TENURE_CONNECT="sqlite:///tenure.db") as reader:
-        reader.save("shop.py", SERVER_SHOP)
-        reader.save("app.py", EXAMPLES["server"].replace("9000", str(reader.ports[0])))
+    with Reader(tmp_path, TENURE_CONNECT="sqlite:///tenure.db", TENURE_TIMEOUT="30") as reader:
+        reader.save("record", "")
+        reader.save("shop.py", LIBRARY_SHOP)
+        reader.save("app.py", EXAMPLES["library"])
         first = reader.start("exec python app.py")
-        eventually(lambda: answering_pid() == first.process.pid, 60, "the first replica answers")
-        second = reader.start("exec python app.py")
-        first.end(signal.SIGTERM)
-        eventually(lambda: answering_pid() == second.process.pid, 60, "the second replica answers")
-        assert first.process.returncode == 0
-        assert "stop_delayed" not in first.printed()
-        assert "work_failed" not in second.printed()
+        eventually(events, 60, "the first replica leads")
+        reader.start("exec python app.py")
+        first.process.send_signal(signal.SIGTERM)
+        eventually(lambda: events().count("started") == 2, 60, "the second replica leads")
+        assert (events(), first.process.wait(60)) == (["started", "closed", "started"], 0)
 
 
 def test_printed_loops_pass_strict_mypy_and_pyright(tmp_path: Path) -> None:

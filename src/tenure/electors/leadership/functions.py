@@ -28,14 +28,14 @@ def check_function(tool: Tool, name: str, function: Callable[..., object], *, is
     what = f"the {tool.lower()} function for {name!r}"
     if not is_endless:
         hint = (
-            f"with pause=, tenure runs the loop, so define it as {repeated_form}; "
+            f"unless pause is None, tenure runs the loop, so define it as {repeated_form}; "
             f"to run your own loop as {endless_form}, pass pause=None"
         )
         check_parameters(what, function, keys, hint)
         return
     loop = "while not await stop.wait(1)" if is_async else "while not stop.wait(1)"
     hint = (
-        f"without pause=, define it as {endless_form} with a loop such as '{loop}', "
+        f"when pause is None, define it as {endless_form} with a loop such as '{loop}', "
         "or pass pause=SECONDS to have it called again and again"
     )
     check_parameters(what, function, (*keys, "stop"), hint)
