@@ -82,9 +82,10 @@ def does_not_stop(consumer: Consumer, change: Change) -> bool:
     if consumer.loop == "ignores_stop":
         return not is_cancelled_in_its_step(consumer, change)
     if consumer.loop == "drains" and swallows_errors:
-        # A heartbeat in the function's own task raises CancelledError, and a shutdown cancels after 10 seconds.
-        is_own_task = (consumer.style, consumer.handler) == ("sequential", "coroutine")
-        is_cancelled = is_own_task or (change == "shutdown" and consumer.timeout is None)
+        # Heartbeats in tasks end by cancelling the function, but a TaskGroup prefers the errors of its other tasks.
+        is_cancelled_by_heartbeat = consumer.handler == "coroutine" and consumer.style != "TaskGroup"
+        # Without a timeout, a shutdown cancels after 10 seconds.
+        is_cancelled = is_cancelled_by_heartbeat or (change == "shutdown" and consumer.timeout is None)
         return is_blocking or not is_cancelled
     return False
 
