@@ -101,6 +101,15 @@ def test_endless_coroutine_finishes_its_step_or_is_cancelled(
     assert (endings, round(second.times[0] - first.times[0])) == ([ending], handover_s)
 
 
+@pytest.mark.parametrize(("call_s", "is_cancelled"), [(9, False), (25, True)])
+def test_cancellation_at_a_shutdown_is_logged(
+    service: Service, caplog: pytest.LogCaptureFixture, call_s: int, is_cancelled: bool
+) -> None:
+    Replica(service, lambda: asyncio.sleep(call_s), pause=1).close()
+    service.wait(15)
+    assert [each.split()[0] for each in caplog.messages] == ["work.cancelled"] * is_cancelled
+
+
 def test_log_names_a_silent_coroutine_before_it_is_cancelled(
     service: Service, caplog: pytest.LogCaptureFixture
 ) -> None:
