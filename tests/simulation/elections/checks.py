@@ -230,6 +230,8 @@ class Judge:
             ended = outage.ended
             if fault not in HUNG:
                 ended = max(ended, failed[-1].at + script.attempt_s(fault))
+            if fault is Condition.RAISES_TOO_LATE and script.kind != "supervisor":
+                ended = max(ended, self._enough_workers_at(failed))
             # A replica that stays broken may get one more attempt.
             due = ended + RETRY_S + script.call_s + (script.attempt_s(fault) if fault in after.conditions else 0.0)
             if due == math.inf or self._is_backend_down(outage.ended, due):
@@ -238,6 +240,12 @@ class Judge:
             able = [replica for replica in self._replicas if after.conditions[replica] is Condition.HEALTHY]
             for name in {each.name for each in failed}.intersection(self._undone(able, outage.ended, due)):
                 yield f"the outage ended at {outage.ended:.0f} s, but {name} has not run again by {due:.0f} s"
+
+    def _enough_workers_at(self, failed: Sequence[Entry]) -> float:
+        """Return when each slot has a worker whose last call has ended. A timeout frees the lease, but no worker."""
+        busy_until = {each.worker: each.at + self.script.slow_failure_s for each in failed}
+        idle = [0.0] * (sum(self.script.workers) - len(busy_until))
+        return max(sorted([*idle, *busy_until.values()])[: self.script.slots])
 
     def _crowded_out(self) -> Iterator[str]:
         """Keys that hang everywhere may hold up the others only until their first timeout."""
