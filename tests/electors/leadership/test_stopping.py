@@ -9,7 +9,7 @@ import sys
 import pytest
 
 import tenure
-from tenure.electors.leadership.calls import REFUSED_HEARTBEATS_MAX
+from tenure.electors.leadership.refusals import REFUSED_HEARTBEATS_MAX
 from tenure.electors.leadership.stopping import CallRules, stop_times
 from tenure.electors.reports.status import request_step_down
 from tests.electors.leadership.support import NAME
@@ -276,22 +276,47 @@ def test_repeated_call_that_goes_on_in_new_tasks_after_its_refusals_is_cancelled
     assert not any(acknowledged)
 
 
-def test_handlers_that_are_refused_in_turn_do_not_interrupt_one_that_is_working(service: Service) -> None:
+@pytest.mark.parametrize("in_new_task", [False, True])
+def test_handlers_that_are_refused_in_turn_do_not_interrupt_one_that_is_working(
+    service: Service, in_new_task: bool
+) -> None:
     finished = []
+
+    async def send(seconds: int) -> None:
+        tenure.heartbeat()
+        await asyncio.sleep(seconds)
 
     async def handle(turn: asyncio.Semaphore, seconds: int) -> None:
         async with turn:
-            tenure.heartbeat()
-            await asyncio.sleep(seconds)
+            await (asyncio.create_task(send(seconds)) if in_new_task else send(seconds))
 
     async def work() -> None:
         turn = asyncio.Semaphore(2)
         results = await asyncio.gather(handle(turn, 30), *(handle(turn, 1) for _ in range(50)), return_exceptions=True)
-        finished.append(results[0])
+        finished.append((results[0], type(results[-1])))
 
     Replica(service, work, pause=1, timeout=60).close()
     service.wait(35)
-    assert finished == [None]
+    assert finished == [(None, tenure.NotLeaderError)]
+
+
+def test_handlers_that_swallow_their_refusals_do_not_skip_the_whole_backlog(service: Service) -> None:
+    skipped = []
+
+    async def handle(turn: asyncio.Semaphore) -> None:
+        async with turn:
+            try:
+                await consume(1)
+            except Exception as error:
+                skipped.append(error)
+
+    async def work() -> None:
+        turn = asyncio.Semaphore(2)
+        await asyncio.gather(*(handle(turn) for _ in range(200)), return_exceptions=True)
+
+    Replica(service, work, pause=1, timeout=60).close()
+    service.wait(15)
+    assert len(skipped) == REFUSED_HEARTBEATS_MAX
 
 
 def test_children_of_a_repeated_call_each_finish_their_step(service: Service) -> None:
