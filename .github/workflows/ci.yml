@@ -23,7 +23,7 @@ jobs:
       fail-fast: false
       matrix:
         machine: [ubuntu-24.04]
-        python: ["3.10", "3.11", "3.12", "3.13", "3.14"]
+        python: ["3.10", "3.11", "3.12", "3.13", "3.14", "3.15"]
         include:
           - { machine: macos-15, python: "3.13" }
     runs-on: ${{ matrix.machine }}
