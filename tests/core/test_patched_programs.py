@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import importlib.util
+import re
 import subprocess
 import sys
 
@@ -20,18 +22,22 @@ except tenure.CoordinationError as error:
 """
 
 
+@pytest.mark.shows("T6")
 @pytest.mark.parametrize("after_import", [False, True])
-def test_monkey_patched_threading_is_rejected(after_import: bool) -> None:
-    patch = """
-import _thread
-def start_new_thread(function, args=(), kwargs=None):
-    return 1
-_thread.start_new_thread = threading._start_new_thread = start_new_thread
-_thread.start_joinable_thread = threading._start_joinable_thread = start_new_thread
-"""
-    status, out, _, _ = run(f"{patch if after_import else ''}import tenure\n{patch}{PRINT_REFUSAL}")
-    assert status == 0
-    assert out.startswith("UsageError __main__ has monkey-patched threading")
+@pytest.mark.parametrize(
+    ("package", "patch"),
+    [
+        ("gevent", "import gevent.monkey; gevent.monkey.patch_all()"),
+        ("eventlet", "import eventlet; eventlet.monkey_patch()"),
+    ],
+    ids=["gevent", "eventlet"],
+)
+def test_green_threads_are_rejected(package: str, patch: str, after_import: bool) -> None:
+    if importlib.util.find_spec(package) is None:
+        pytest.skip(f"{package} is not installed")
+    status, out, err, _ = run(f"{patch}\n{PRINT_REFUSAL}") if after_import else run(PRINT_REFUSAL, first=patch)
+    assert status == 0, err
+    assert re.match(rf"UsageError {package}\S* has monkey-patched threading", out)
     assert "gthread" in out
 
 

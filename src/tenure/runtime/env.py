@@ -85,9 +85,10 @@ def new_loop() -> asyncio.AbstractEventLoop:
 @delaying_forks()
 def check_threads() -> None:
     """Raise UsageError if this process cannot run a real I/O thread."""
-    if not isinstance(_thread.start_new_thread, BuiltinFunctionType):
+    # Debuggers and profilers wrap the function that starts a thread, but only green threads need their own identities.
+    if not isinstance(_thread.get_ident, BuiltinFunctionType):
         raise UsageError(
-            f"{_thread.start_new_thread.__module__} has monkey-patched threading, but tenure needs a real I/O thread",
+            f"{_thread.get_ident.__module__} has monkey-patched threading, but tenure needs a real I/O thread",
             "leave threads unpatched (gevent: monkey.patch_all(thread=False)), "
             "or use another worker class (gunicorn: gthread)",
         )
