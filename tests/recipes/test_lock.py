@@ -8,8 +8,11 @@ import contextvars
 import functools
 import gc
 import pickle
+import warnings
+import weakref
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -39,6 +42,31 @@ def test_lock_is_renewed_until_its_block_ends(tenure_fake: FakeCoordinator) -> N
         lease.check()
         assert tenure_fake.acquire("order") is None
     assert not is_held(tenure_fake)
+
+
+@pytest.mark.shows("T8")
+@pytest.mark.parametrize("as_block", [True, False])
+def test_released_lock_does_not_keep_its_coordinator(tmp_path: Path, as_block: bool) -> None:
+    def handle_request() -> weakref.ref[tenure.Coordinator]:
+        coordinator = tenure.connect(f"sqlite:///{tmp_path}/tenure.db", timeout=30)
+        lock = tenure.Lock(coordinator, "order")
+        if as_block:
+            with lock:
+                pass
+        else:
+            lock.acquire()
+            lock.release()
+        return weakref.ref(coordinator)
+
+    def are_all_freed() -> bool:
+        gc.collect()
+        return not any(coordinator() for coordinator in coordinators)
+
+    with warnings.catch_warnings():
+        # They are never closed.
+        warnings.simplefilter("ignore", ResourceWarning)
+        coordinators = [handle_request() for _ in range(3)]
+        eventually(are_all_freed, 30)
 
 
 def test_lock_raises_if_another_has_it(tenure_fake: FakeCoordinator) -> None:
