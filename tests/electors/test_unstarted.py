@@ -6,9 +6,12 @@ import re
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+import tenure
+from tenure.electors import unstarted
 from tests.cli.support_cli import environ
 
 HEAD = """
@@ -64,3 +67,54 @@ def test_warning(tmp_path: Path, program: str, expected: str) -> None:
     )
     assert done.returncode == program.endswith("1 / 0"), done.stderr
     assert re.findall(r"work\.\w+ names=\S+", done.stderr) == ([expected] if expected else [])
+
+
+def first(*args: object) -> None: ...
+def second(*args: object) -> None: ...
+
+
+def define(coordinator: tenure.Coordinator, kind: str, function: Any, name: str = "work") -> None:
+    if kind == "supervisor":
+        tenure.Supervisor(coordinator, list, function, name=name)
+        return
+    options: dict[str, Any] = {"leader": {"pause": 1}, "scheduled": {"every": 60}, "job": {}, "job 2": {"version": 2}}
+    getattr(tenure, kind.split()[0])(coordinator, name, **options[kind])(function)
+
+
+@pytest.mark.quick
+@pytest.mark.shows("T9")
+@pytest.mark.parametrize(
+    ("kind", "other_kind", "function", "warns"),
+    [
+        *((kind, kind, second, True) for kind in ("leader", "supervisor", "scheduled", "job")),
+        ("job", "scheduled", second, True),
+        ("leader", "supervisor", second, True),
+        ("leader", "leader", first, False),
+        ("job", "job 2", second, False),
+        ("job", "leader", second, False),
+    ],
+)
+def test_two_functions_with_one_name_are_both_named_in_a_warning(
+    tenure_fake: tenure.Coordinator,
+    tenure_local: tenure.Coordinator,
+    caplog: pytest.LogCaptureFixture,
+    kind: str,
+    other_kind: str,
+    function: Any,
+    warns: bool,
+) -> None:
+    define(tenure_fake, kind, first)
+    define(tenure_local, other_kind, function)
+    define(tenure_fake, other_kind, function)
+    pattern = r"work.defined_twice name=work first=test_unstarted.py:first:\d+ second=test_unstarted.py:second:\d+ "
+    assert [bool(re.match(pattern, each)) for each in caplog.messages] == [True] * warns
+
+
+def test_only_a_limited_number_of_names_is_compared(
+    tenure_fake: tenure.Coordinator, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(unstarted, "NAMES_MAX", 2)
+    for function in (first, second):
+        for name in "abc":
+            define(tenure_fake, "job", function, name)
+    assert re.findall(r"name=(\w)", caplog.text) == ["a", "b"]

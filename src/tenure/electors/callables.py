@@ -179,6 +179,12 @@ def origin_of(action: Any) -> str:
     return type(target).__qualname__ if code is None else f"{os.path.basename(code.co_filename)}:{target.__qualname__}"
 
 
+def place_of(action: Any) -> str:
+    """Return ``origin_of`` with the line of the definition, which tells two functions of the same name apart."""
+    code = getattr(inspect.unwrap(_innermost(action)), "__code__", None)
+    return origin_of(action) if code is None else f"{origin_of(action)}:{code.co_firstlineno}"
+
+
 def _describe(action: Any) -> str:
     target = _innermost(action)
     return f"action {getattr(target, '__qualname__', None) or type(target).__qualname__}"

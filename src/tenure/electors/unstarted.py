@@ -1,4 +1,4 @@
-"""Warns of work that a program has defined, but will not run.
+"""Warns of work that a program has defined, but will not run, or has given the name of other work.
 
 The health check cannot report work that no process has ever started. But many programs import definitions only to
 submit runs, to run a command or to test them, so most of these rules apply only to functions of the main script.
@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from typing import Final, Literal, NamedTuple
 
 from tenure.core.api.coordinator import AnyCoordinator
+from tenure.electors.callables import place_of
 from tenure.runtime import logs
 from tenure.runtime.env import boot_clock
 from tenure.runtime.forks import PerProcess
@@ -24,6 +25,8 @@ logger = logs.Logger(__name__)
 
 # A program may define a job for each of its tenants, and only submit to them.
 REMEMBERED_MAX: Final = 100
+# The most names of one coordinator that are compared with later definitions.
+NAMES_MAX: Final = 10_000
 # A program that ends this soon after ``start`` has expected it to block.
 AT_ONCE_S: Final = 3.0
 _SUBCOMMAND: Final = re.compile(r"[A-Za-z][\w-]*|-h|--help|--version")
@@ -31,6 +34,14 @@ _SUBCOMMAND: Final = re.compile(r"[A-Za-z][\w-]*|-h|--help|--version")
 _RUNNERS: Final = ("pytest", "unittest.main", "multiprocessing.popen_")
 
 Kind = Literal["leader", "supervisor", "schedule", "job"]
+
+
+class _Name(NamedTuple):
+    """Leaders and supervisors share one set of names, and jobs and schedules another. A job may have versions."""
+
+    name: str
+    is_election: bool
+    version: int
 
 
 class _Definition(NamedTuple):
@@ -46,12 +57,14 @@ class _Program:
     Attributes:
         unstarted: the definitions that have been neither started nor reported, by name.
         unclosed: when each of the script's leaders and supervisors that are still open was started, by name.
+        places: where the function with each name is defined, for each coordinator.
         has_started: whether it has started any work.
         has_delegated: whether it has submitted a run or forked, so that other processes may do the work.
     """
 
     unstarted: dict[str, _Definition] = field(default_factory=dict)
     unclosed: dict[str, float] = field(default_factory=dict)
+    places: weakref.WeakKeyDictionary[object, dict[_Name, str]] = field(default_factory=weakref.WeakKeyDictionary)
     has_started: bool = False
     has_delegated: bool = False
 
@@ -59,11 +72,23 @@ class _Program:
 _programs: Final = PerProcess(_Program)
 
 
-def note_defined(kind: Kind, name: str, function: object, coordinator: AnyCoordinator) -> None:
+def note_defined(kind: Kind, name: str, function: object, coordinator: AnyCoordinator, version: int = 1) -> None:
+    _check_name(_Name(name, kind in ("leader", "supervisor"), version), function, coordinator)
     unstarted = _programs.get().unstarted
     if len(unstarted) < REMEMBERED_MAX:
         is_in_script = getattr(function, "__module__", None) == "__main__"
         unstarted[name] = _Definition(kind, weakref.ref(coordinator.blocking), is_in_script)
+
+
+def _check_name(name: _Name, function: object, coordinator: AnyCoordinator) -> None:
+    """Warn if another function has this name, as after a decorator was copied. The same one may be defined again."""
+    places = _programs.get().places.setdefault(coordinator.blocking, {})
+    place = place_of(function)
+    if (earlier := places.get(name, place)) != place:
+        hint = "each of them gets only a part of the calls, or none; give each function its own name"
+        logger.warning("work.defined_twice name=%s first=%s second=%s hint=%s", name.name, earlier, place, hint)
+    if len(places) < NAMES_MAX:
+        places[name] = place
 
 
 def note_started(name: str) -> None:
