@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from tenure.cluster.platform.files import read_file
-from tenure.runtime.credentials import looks_like_path
+from tenure.runtime.credentials import looks_like_path, looks_like_variable
 from tenure.runtime.errors import UsageError
 
 ROLES: Final = ("peer", "client", "admin")
@@ -220,6 +220,11 @@ def _as_text(data: bytes) -> str | None:
 def _checked(secret: bytes, where: str) -> bytes:
     if looks_like_path(secret.decode(errors="replace")):
         raise UsageError(f"{where}: the secret looks like the path of a file", _PASS_THE_CONTENTS)
+    if looks_like_variable(secret.decode(errors="replace")):
+        raise UsageError(
+            f"{where}: the secret looks like a variable that was not expanded",
+            "pass the variable's value, as in secret=os.environ['TENURE_SECRET']",
+        )
     if not SECRET_MIN_BYTES <= len(secret) <= SECRET_MAX_BYTES:
         raise UsageError(
             f"{where}: the secret is {len(secret)} bytes long",

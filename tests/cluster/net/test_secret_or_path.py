@@ -18,7 +18,15 @@ from tests.support.certificates import HOST, Authority
 
 pytestmark = pytest.mark.shows("S9")
 
-PATHS = ["/run/secrets/shop.secret", "/run/secrets/tenure", "/run/x", "~/Secrets/Shop", "the-new-shop.secrets"]
+PATHS = [
+    "/run/secrets/shop.secret",
+    "/run/secrets/tenure",
+    "/run/x",
+    "~/Secrets/Shop",
+    "the-new-shop.secrets",
+    "/run/secrets/TenureSecret",
+    "/etc/Tenure/ClusterKey",
+]
 
 
 @pytest.mark.parametrize("path", PATHS)
@@ -29,6 +37,26 @@ def test_path_is_refused_in_every_form(path: str) -> None:
         assert "TENURE_SECRET_FILE" in caught.value.hint
     with pytest.raises(UsageError, match="admin_password looks like the path"):
         checked_password(path, "admin_password")
+
+
+@pytest.mark.shows("T10")
+@pytest.mark.parametrize(
+    "variable",
+    [
+        "${TENURE_SECRET}",
+        "${TENURE_SECRET:-}",
+        "$SHOP_TENURE_SECRET",
+        "$(SHOP_TENURE_SECRET)",
+        "$(cat shop.secret)",
+        "{{ .Values.secret }}",
+    ],
+)
+def test_variable_that_was_not_expanded_is_refused(variable: str) -> None:
+    for given in (variable, {"client": variable}, f"client: {variable}\n"):
+        with pytest.raises(UsageError, match="variable that was not expanded"):
+            Secrets.of(given)
+    with pytest.raises(UsageError, match="admin_password looks like a variable"):
+        checked_password(variable, "admin_password")
 
 
 def test_name_of_an_existing_file_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
