@@ -8,6 +8,7 @@ are restored here so that signal tests also work in a background job.
 from __future__ import annotations
 
 import gc
+import importlib
 import os
 import signal
 from collections import Counter
@@ -15,14 +16,25 @@ from collections.abc import Generator, Iterator
 from typing import Any
 from unittest import mock
 
-import hypothesis
 import pytest
-from hypothesis.internal import constants_ast
-from hypothesis.internal.conjecture import providers
 
-import pytest_tenure
-from tenure.electors import context
-from tenure.runtime import logs
+try:
+    import hypothesis
+    from hypothesis.internal import constants_ast
+    from hypothesis.internal.conjecture import providers
+
+    import pytest_tenure
+    from tenure.electors import context
+    from tenure.runtime import logs
+
+    importlib.import_module("pytest_timeout")
+except ModuleNotFoundError as missing:
+    raise SystemExit(
+        f"The tests need the module {missing.name}. To install their dependencies, run:\n"
+        "python -m pip install --upgrade pip\n"
+        "python -m pip install -e . --group test --group integrations --constraint tests/constraints.txt"
+    ) from None
+
 from tests.support import stalls, tiers
 from tests.support.fake_time import repeatable_fake_time as repeatable_fake_time
 from tests.support.postgres import postgres as postgres
@@ -64,6 +76,7 @@ def pytest_configure(config: pytest.Config) -> None:
         config.pluginmanager.register(pytest_tenure, "tenure")
     if config.getoption("--hypothesis-seed") is None:
         config.option.hypothesis_seed = str(first_seed())
+    tiers.configure(config)
     stalls.configure(config)
 
 

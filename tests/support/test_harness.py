@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.support import eventually
-from tests.support.project_files import ROOT
+from tests.support.project_files import ROOT, read
 from tests.support.stalls import is_stopped, stalled
 
 TESTS = """
@@ -21,6 +21,7 @@ def test_first(): pass
 def test_second(): {second}
 """
 TIERS = """
+from tests.support.tiers import configure as pytest_configure
 from tests.support.tiers import add_options as pytest_addoption, pytest_collection_modifyitems, pytest_ignore_collect
 """
 CAMPAIGN = """
@@ -82,3 +83,31 @@ def test_quick_tier_only_imports_marked_modules_and_the_full_tier_rejects_an_ind
     done = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, check=False)
     assert message in done.stdout + done.stderr
     assert done.returncode == status
+
+
+@pytest.mark.parametrize(
+    ("arguments", "summary"), [((), "1 passed, 1 deselected"), (["."], "2 passed"), (["-k", "test"], "2 passed")]
+)
+def test_plain_pytest_runs_the_quick_tier(tmp_path: Path, arguments: list[str], summary: str) -> None:
+    marker = "quick"
+    (tmp_path / "test_two.py").write_text(
+        f"import pytest\n@pytest.mark.{marker}\ndef test_a(): pass\ndef test_b(): pass"
+    )
+    (tmp_path / "conftest.py").write_text(TIERS)
+    (tmp_path / "pytest.ini").write_text(f"[pytest]\nmarkers = {marker}")
+    env = {**os.environ, "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_ADDOPTS": ""}
+    command = [sys.executable, "-m", "pytest", "--color=no", *arguments]
+    done = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, check=False)
+    assert f"{summary} in" in done.stdout, done.stdout + done.stderr
+
+
+def test_missing_dependency_names_the_command_that_installs_it() -> None:
+    program = "import sys, pytest; sys.modules['hypothesis'] = None; sys.exit(pytest.main(['-p', 'no:cacheprovider']))"
+    env = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_ADDOPTS": ""}
+    done = subprocess.run(
+        [sys.executable, "-c", program], cwd=ROOT, env=env, capture_output=True, text=True, check=False
+    )
+    assert done.returncode == 1
+    complaint, *commands = done.stderr.splitlines()
+    assert "need the module hypothesis" in complaint
+    assert "\n".join(commands) in read("docs/contributing.md")

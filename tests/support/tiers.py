@@ -16,11 +16,18 @@ def add_options(parser: pytest.Parser) -> None:
         "--tier",
         action="append",
         choices=TIERS,
-        help="run the tests with this marker; can be repeated (default: quick and full, which includes unmarked tests)",
+        help="run this tier; can be repeated (default: quick, or with a path, -k, -m or --shows also full)",
     )
     parser.addoption(
         "--shows", metavar="CODE", help="run only the tests for this scenario in tests/scenarios.md, such as A4 or I8"
     )
+
+
+def configure(config: pytest.Config) -> None:
+    """Let a plain ``pytest``, as an editor runs it, take minutes. The full tier takes most of an hour."""
+    has_paths = config.args_source is pytest.Config.ArgsSource.ARGS
+    if not (has_paths or any(config.getoption(name, None) for name in ("tier", "shows", "keyword", "markexpr", "lf"))):
+        config.option.tier = ["quick"]
 
 
 def tier_of(item: pytest.Item) -> str:
