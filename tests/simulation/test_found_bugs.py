@@ -23,6 +23,7 @@ FOUND = {
     "heartbeats do not hide repeated calls that all fail": ("elections", "failing", 9),
     "a recovery that meets a recycled worker can be repeated": ("group", "platform-recycled", 1000240),
     "a slot resumes as soon as a worker's late call has ended": ("elections", "late-errors", 917718276),
+    "a key that only one process can serve stays a problem between its hangs": ("elections", "late-errors", 524193410),
     "a handover does not cancel a step that the timeout allows": ("elections", "routine", 270102007),
 }
 
