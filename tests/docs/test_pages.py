@@ -14,9 +14,9 @@ from tests.docs.support_pages import PRINTED
 
 @pytest.mark.parametrize("page", PRINTED)
 def test_every_example_is_covered(page: str) -> None:
-    # printed/test_faults.py runs "supervisor", tests/recipes/test_sharded_tenants.py runs "shards", and
+    # printed/test_faults.py runs "supervisor" and "endless", tests/recipes/test_sharded_tenants.py runs "shards", and
     # tests/integrations/test_migration_recipes.py runs the others.
-    elsewhere = {"supervisor", "shards", "django", "schema", "declaration", "env"}
+    elsewhere = {"supervisor", "endless", "shards", "django", "schema", "declaration", "env"}
     assert set(examples(f"docs/{page}.md")) - elsewhere == set(PRINTED[page])
 
 
