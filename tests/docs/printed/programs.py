@@ -24,7 +24,9 @@ KINDS = {
     "every": r"([\w.]+\.)?(scheduled|job)\(.*\bevery=.*",
     "lock": r"(tenure\.(aio\.)?)?(Lock|Limit)\([^)].*",
 }
-INTERVAL = re.compile(r"(\b(?:pause=|every=|stop\.wait\(|asyncio\.sleep\(|PERIOD = timedelta\(seconds=))([\d.]+|PAUSE)")
+INTERVAL = re.compile(
+    r"(\b(?:pause=|every=|stop\.wait\(|asyncio\.sleep\(|PERIOD = timedelta\(seconds=|INTERVAL = ))([\d.]+|PAUSE)"
+)
 
 
 @dataclass(frozen=True)
@@ -83,6 +85,7 @@ class Program:
         request: for a lock in a web application, the expression that makes one request.
         replicas: one more than can work at a time.
         child: the job whose runs the declaration submits, and which does the work.
+        problems: the kinds as which the health check may report that the work keeps raising.
     """
 
     name: str
@@ -91,6 +94,7 @@ class Program:
     request: str = ""
     replicas: int = 2
     child: str = ""
+    problems: tuple[str, ...] = ("failing", "failed")
 
     @property
     def kind(self) -> str:
@@ -98,7 +102,8 @@ class Program:
 
     @property
     def has_interval(self) -> bool:
-        return self.kind == "every" or bool(INTERVAL.search(ast.unparse(declarations()[self.name].parents[-1])))
+        text = ast.unparse(declarations()[self.name].parents[-1])
+        return self.kind == "every" or "INTERVAL" in text or bool(INTERVAL.search(text))
 
     def source(self, interval_s: float) -> str:
         declaration = copy.deepcopy(declarations()[self.name])

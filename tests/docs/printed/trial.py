@@ -117,7 +117,7 @@ class Trial:
         assert self.world.run(2 * self.interval_s + delay_s, is_done), "the work is no longer done"
 
     def _is_failing(self) -> bool:
-        return bool({"failing", "failed"} & set(self.world.checks[-1]))
+        return any(kind in self.program.problems for kind in self.world.checks[-1])
 
     def _freeze(self, current: Round) -> None:
         self.world.freeze(current.process)
