@@ -49,7 +49,41 @@ class Replicas:
         return seen
 
 
-@pytest.mark.parametrize("lifetime_s", [5, 200, COMMAND_STABLE_S - STEP_S])
+class Replica:
+    """One process of ``tenure run``."""
+
+    def __init__(self, fleet: Fleet, node_id: str, slots: int = 1) -> None:
+        self._fleet = fleet
+        self._slots = slots
+        self.process = fleet.process(node_id)
+        options = tenure.ElectionOptions(lease_time=10, max_leaders=slots)
+        self.reporter = ElectionReporter(self.process, "consumer", "command", options)
+
+    def start(self) -> Replica:
+        """Start the command in a slot that must be free."""
+        lease = self.process.acquire("consumer", lease_time=10, max_leaders=self._slots, auto_extend=True)
+        assert lease is not None
+        self._lease = lease
+        self.reporter.elected(lease)
+        self._fleet.advance(1)
+        return self
+
+    def end(self, outcome: Outcome = Outcome.FAILED) -> None:
+        self.reporter.ended(self._lease, outcome, ChildProcessError(FAILURE))
+        self._lease.release(outcome)
+        self._fleet.advance(1)
+
+
+def watch(fleet: Fleet, seconds: float) -> set[str]:
+    """Return the different results of the health check while the time passes: the problem's kind, or "green"."""
+    seen = set()
+    for _ in range(int(seconds / STEP_S)):
+        fleet.advance(STEP_S)
+        seen |= {each.kind for each in fleet.observer.problems()} or {"green"}
+    return seen
+
+
+@pytest.mark.parametrize("lifetime_s", [5, 90, 200, COMMAND_STABLE_S - STEP_S])
 def test_command_that_keeps_dying_is_reported_without_a_gap(fleet: Fleet, lifetime_s: float) -> None:
     replicas = Replicas(fleet)
     for _ in range(3):
@@ -77,6 +111,18 @@ def test_problem_ends_when_the_command_outlasts_its_failures_and_returns_with_th
     *before, _, after = replicas.run(proof_s + STEP_S)
     assert (all(problems == FAILING for problems in before), after) == (True, [])
     assert fleet.problems() == FAILING
+
+
+@pytest.mark.parametrize(("lifetimes", "proof_s"), [([240], STABLE_S), ([20, 240], 40), ([700, 90, 100], 180)])
+@pytest.mark.shows("T15")
+def test_run_that_was_long_only_once_does_not_prolong_the_problem(
+    fleet: Fleet, lifetimes: list[float], proof_s: float
+) -> None:
+    replicas = Replicas(fleet)
+    for lifetime_s in (*lifetimes, 0, 0, 0):
+        replicas.run(lifetime_s)
+    *before, _, after = replicas.run(proof_s + STEP_S)
+    assert (all(problems == FAILING for problems in before), after) == (True, [])
 
 
 def test_rolling_restart_is_no_sign_of_health(fleet: Fleet) -> None:
@@ -119,3 +165,27 @@ def test_slots_recover_as_soon_as_a_single_command_does(fleet: Fleet, broken_slo
         start(number, fails=False)
     fleet.advance(STABLE_S + STEP_S)
     assert fleet.problems() == FAILING * broken_slots
+
+
+@pytest.mark.shows("T15")
+def test_short_outage_that_ends_a_long_run_in_every_slot_is_soon_over(fleet: Fleet) -> None:
+    replicas = [Replica(fleet, f"replica-{number}", slots=2).start() for number in range(2)]
+    fleet.advance(240)
+    for replica in replicas * 3:
+        replica.end()
+        replica.start()
+    assert watch(fleet, 20) == {"failing"}
+    fleet.advance(20)
+    assert watch(fleet, 20) == {"green"}
+
+
+@pytest.mark.shows("T15")
+def test_slots_whose_commands_keep_dying_together_are_reported_without_a_gap(fleet: Fleet) -> None:
+    replicas = [Replica(fleet, f"replica-{number}", slots=3).start() for number in range(3)]
+    seen = []
+    for _ in range(5):
+        seen.append(watch(fleet, 90))
+        for replica in replicas:
+            replica.end()
+            replica.start()
+    assert seen == [{"green"}] * 3 + [{"failing"}] * 2
