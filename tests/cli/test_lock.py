@@ -88,6 +88,15 @@ def test_command_that_has_completed_is_never_missed(locks: Locks, coordinator: a
     assert not election_problems([election], election.last_active.timestamp() + NO_WORKER_S + 1)
 
 
+@pytest.mark.shows("T13")
+def test_unused_slot_is_no_problem(locks: Locks, coordinator: api.Coordinator) -> None:
+    options = ("--max-leaders", "2", "--wait", "60", "--strategy", "ranked", "--preempt-after", "600")
+    locks.start("unused", *options, "--", "sleep", "600")
+    eventually(lambda: any(each.leaders for each in without_loop(read_elections(coordinator, "unused"))), WITHIN_S)
+    (election,) = without_loop(read_elections(coordinator, "unused"))
+    assert not election_problems([election], election.last_active.timestamp() + 3600)
+
+
 def test_preemptible_command_steps_down_on_request(locks: Locks, coordinator: api.Coordinator, tmp_path: Path) -> None:
     options = ("maintained", "--wait", "120", "--strategy", "ranked", "--preempt-after", "600", "--", "sleep", "600")
     first = locks.start(*options)

@@ -161,6 +161,15 @@ def test_each_leader_of_a_group_gets_its_own_slot(runs: Locks, tmp_path: Path) -
     eventually(lambda: sorted(lines(log)) == ["0", "1"], WITHIN_S)
 
 
+@pytest.mark.shows("T13")
+def test_empty_slot_becomes_overdue(runs: Locks, coordinator: api.Coordinator) -> None:
+    runs.start("half", "--max-leaders", "2", "--", "sleep", "600")
+    eventually(lambda: any(each.leaders for each in without_loop(read_elections(coordinator, "half"))), WITHIN_S)
+    (election,) = without_loop(read_elections(coordinator, "half"))
+    later = election.last_active.timestamp() + NO_WORKER_S + 1
+    assert [each.kind for each in election_problems([election], later)] == ["overdue"]
+
+
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGQUIT])
 def test_stop_sends_sigterm_only_to_the_command_and_releases_the_lease(
     runs: Locks, coordinator: api.Coordinator, number: int

@@ -8,6 +8,7 @@ import pytest
 
 import tenure
 from tenure.core.values import Outcome
+from tenure.electors.reports.progress import ALWAYS_RUNNING
 from tenure.electors.reports.records import COMMAND_STABLE_S, STABLE_S
 from tenure.electors.reports.reporter import ElectionReporter
 from tests.electors.support_presence import Fleet, elections
@@ -57,7 +58,7 @@ class Replica:
         self._slots = slots
         self.process = fleet.process(node_id)
         options = tenure.ElectionOptions(lease_time=10, max_leaders=slots)
-        self.reporter = ElectionReporter(self.process, "consumer", "command", options)
+        self.reporter = ElectionReporter(self.process, "consumer", "command", options, expected_interval=ALWAYS_RUNNING)
 
     def start(self) -> Replica:
         """Start the command in a slot that must be free."""
@@ -72,6 +73,15 @@ class Replica:
         self.reporter.ended(self._lease, outcome, ChildProcessError(FAILURE))
         self._lease.release(outcome)
         self._fleet.advance(1)
+
+    def stop(self) -> None:
+        self.end(Outcome.CANCELLED)
+        self._fleet.close(self.process)
+
+    def kill(self) -> None:
+        """Crash, and wait until the lease has expired."""
+        self._fleet.crash(self.process)
+        self._fleet.advance(10)
 
 
 def watch(fleet: Fleet, seconds: float) -> set[str]:
@@ -189,3 +199,56 @@ def test_slots_whose_commands_keep_dying_together_are_reported_without_a_gap(fle
             replica.end()
             replica.start()
     assert seen == [{"green"}] * 3 + [{"failing"}] * 2
+
+
+@pytest.mark.parametrize("how", ["kill", "stop"])
+@pytest.mark.shows("T13")
+def test_slot_that_stays_empty_is_overdue_until_it_is_filled(fleet: Fleet, how: str) -> None:
+    _, second = (Replica(fleet, f"replica-{number}", slots=2).start() for number in range(2))
+    assert watch(fleet, 200) == {"green"}
+    getattr(second, how)()
+    assert watch(fleet, 90) == {"green"}
+    fleet.advance(40)
+    assert watch(fleet, 60) == {"overdue"}
+    assert fleet.observer.problems()[0].message == (
+        "The command is not running in slot 1. There are too few replicas, because each holds only one slot. "
+        "Start another one, or lower --max-leaders."
+    )
+    Replica(fleet, "replacement", slots=2).start()
+    assert watch(fleet, STEP_S) == {"green"}
+
+
+@pytest.mark.parametrize("has_run_before", [False, True])
+@pytest.mark.shows("T13")
+def test_first_replica_waits_two_minutes_for_the_second(fleet: Fleet, has_run_before: bool) -> None:
+    if has_run_before:
+        for replica in [Replica(fleet, f"old-{number}", slots=2).start() for number in range(2)]:
+            replica.stop()
+        fleet.advance(130)
+        assert watch(fleet, 60) == {"dead"}
+    Replica(fleet, "first", slots=2).start()
+    assert watch(fleet, 110) == {"green"}
+    fleet.advance(10)
+    assert watch(fleet, 20) == {"overdue"}
+
+
+@pytest.mark.parametrize("how", ["kill", "stop"])
+@pytest.mark.shows("T13")
+def test_slow_rollout_without_a_standby_is_no_problem(fleet: Fleet, how: str) -> None:
+    replicas = [Replica(fleet, f"old-{number}", slots=3).start() for number in range(3)]
+    fleet.advance(200)
+    for number, replica in enumerate(replicas):
+        getattr(replica, how)()
+        assert watch(fleet, 90) == {"green"}
+        Replica(fleet, f"new-{number}", slots=3).start()
+
+
+@pytest.mark.shows("T13")
+def test_slot_that_was_removed_is_not_missed(fleet: Fleet) -> None:
+    old = [Replica(fleet, f"old-{number}", slots=3).start() for number in range(3)]
+    fleet.advance(200)
+    for replica in old:
+        replica.stop()
+    for number in range(2):
+        Replica(fleet, f"new-{number}", slots=2).start()
+    assert watch(fleet, 200) == {"green"}

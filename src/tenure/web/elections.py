@@ -57,6 +57,7 @@ def _row(election: ElectionView, nodes_max: int) -> dict[str, Any]:
         standbys=status.standbys[:nodes_max],
         keys=status.keys[:nodes_max],
         slots=status.slots[:nodes_max],
+        empty_slots=status.empty_slots[:nodes_max],
         lost_leases=status.lost_leases[:NODES_PER_ROW],
         notices=status.notices[:NODES_PER_ROW],
     )

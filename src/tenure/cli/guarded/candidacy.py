@@ -37,12 +37,17 @@ class Candidacy:
         self._campaign = Campaign(coordinator, args.name, "command", preference)
         self.observer = UNPUBLISHED
 
-    def publish(self) -> None:
-        """Make the name an election, which ``elections`` lists, ``health`` watches and ``step-down`` hands over."""
+    def publish(self, *, fills_all_slots: bool) -> None:
+        """Make the name an election, which ``elections`` lists, ``health`` watches and ``step-down`` hands over.
+
+        Args:
+            fills_all_slots: whether ``--max-leaders`` is the number of copies that should run, or only a limit.
+        """
         from tenure.electors.options import ElectionOptions
+        from tenure.electors.reports.progress import ALWAYS_RUNNING
 
         options = ElectionOptions(lease_time=self._args.lease_time, max_leaders=self._args.max_leaders)
-        self.observer = self._campaign.publish(options, self._step_down)
+        self.observer = self._campaign.publish(options, self._step_down, ALWAYS_RUNNING if fills_all_slots else None)
 
     async def acquire(self, wait_s: float, min_lease_time: float = 0.0) -> AsyncLease | None:
         args = self._args

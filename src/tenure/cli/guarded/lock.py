@@ -131,7 +131,7 @@ async def _lock(args: argparse.Namespace, preference: Preference) -> int:
         candidacy = Candidacy(coordinator, args, preference)
         if preference.preempt_after is not None:
             # A command that can yield to a better candidate can also yield at an operator's request.
-            candidacy.publish()
+            candidacy.publish(fills_all_slots=False)
         lease = await until_signal(_acquire(coordinator, candidacy, args), signals)
         if lease is None:
             return await _refused(coordinator, args)

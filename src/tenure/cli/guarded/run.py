@@ -244,7 +244,7 @@ class Runner:
 
     async def run(self) -> None:
         """Return or raise ``Signalled`` when this process is told to stop, with the lease released."""
-        self._candidacy.publish()
+        self._candidacy.publish(fills_all_slots=True)
         _say(f"{self._coordinator.node_id} is a candidate for {self._name!r}")
         pause_s = 0.0
         while True:

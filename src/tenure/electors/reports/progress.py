@@ -26,6 +26,10 @@ class ExpectedInterval(NamedTuple):
     late_after: float
 
 
+# For the command of ``tenure run``, which counts as succeeding for as long as it runs.
+ALWAYS_RUNNING: Final = ExpectedInterval(0.0, NO_WORKER_S)
+
+
 class UnfinishedCall(NamedTuple):
     """The last call of the term with this token, which has not succeeded, raised or hung in ``seconds``."""
 
