@@ -252,3 +252,62 @@ def test_slot_that_was_removed_is_not_missed(fleet: Fleet) -> None:
     for number in range(2):
         Replica(fleet, f"new-{number}", slots=2).start()
     assert watch(fleet, 200) == {"green"}
+
+
+@pytest.mark.parametrize(("lifetime_s", "down_s"), [(5, 0), (15, 300), (240, 0)])
+@pytest.mark.shows("T13")
+def test_command_that_keeps_killing_its_container_pages_without_a_gap(
+    fleet: Fleet, lifetime_s: float, down_s: float
+) -> None:
+    seen = []
+    for pid in range(6):
+        replica = Replica(fleet, f"pod:{pid}").start()
+        seen.append(watch(fleet, lifetime_s))
+        replica.kill()
+        seen[-1] |= watch(fleet, down_s)
+    assert "failing" not in seen[0] | seen[1]
+    assert seen[3] | seen[4] | seen[5] <= {"failing", "dead"}
+    Replica(fleet, "pod:6").start()
+    assert watch(fleet, 20) == {"failing"}
+    assert fleet.observer.problems()[0].message.startswith("The command keeps dying together with tenure's process.")
+    fleet.advance(2 * (lifetime_s + 10))
+    assert watch(fleet, STEP_S) <= {"green", "flapping"}
+
+
+@pytest.mark.shows("T13")
+def test_replicas_that_are_killed_in_turn_and_restarted_page(fleet: Fleet) -> None:
+    replicas = [Replica(fleet, f"pod-{number}:0") for number in range(3)]
+    seen = []
+    for crash in range(12):
+        leader = replicas.pop(0).start()
+        seen.append(watch(fleet, 15))
+        leader.kill()
+        replicas.append(Replica(fleet, f"pod-{crash % 3}:{crash + 1}"))
+    assert seen[:3] == [{"green"}] * 3
+    assert seen[6:] == [{"failing"}] * 6
+
+
+@pytest.mark.shows("T13")
+def test_rollout_that_kills_each_leader_is_no_problem(fleet: Fleet) -> None:
+    for replica in [Replica(fleet, f"old-{number}") for number in range(5)]:
+        replica.start()
+        assert watch(fleet, 10) == {"green"}
+        replica.kill()
+
+
+@pytest.mark.shows("T13")
+def test_crashes_after_stable_runs_are_no_problem(fleet: Fleet) -> None:
+    for pid in range(4):
+        replica = Replica(fleet, f"pod:{pid}").start()
+        assert watch(fleet, 10) == {"green"}
+        fleet.advance(COMMAND_STABLE_S + 10)
+        replica.kill()
+
+
+@pytest.mark.shows("T13")
+def test_command_that_keeps_losing_its_lease_is_only_flapping(fleet: Fleet) -> None:
+    replica = Replica(fleet, "replica").start()
+    for _ in range(4):
+        replica.end(Outcome.LOST)
+        replica.start()
+    assert watch(fleet, 10) == {"flapping"}
