@@ -36,6 +36,7 @@ class Guarded:
         grace: float = 0.3,
         keep_daemons: bool = False,
         command_only: bool = False,
+        stop_signal: int = signal.SIGTERM,
         stderr: int | None = None,
         program: Sequence[str] = (sys.executable,),
     ) -> None:
@@ -44,7 +45,7 @@ class Guarded:
         self.status, status_write = os.pipe()
         self.deadline = boot_clock() + lease_s
         switches = (keep_daemons, command_only, True)
-        settings = (control_read, status_write, self.deadline, term_lead, kill_lead, grace, *switches)
+        settings = (control_read, status_write, self.deadline, term_lead, kill_lead, grace, *switches, int(stop_signal))
         with self.output.open("wb") as output:
             self.process = subprocess.Popen(
                 [*program, "-I", "-S", guard_program.__file__, *map(repr, settings), *command],

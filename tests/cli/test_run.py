@@ -86,7 +86,7 @@ def test_standby_outlasts_errors_and_the_longest_single_wait(monkeypatch: pytest
     args.rest = ["true"]
 
     async def stand_by() -> object:
-        return await run.Runner(mock.Mock(), args, Preference(), asyncio.Queue())._stand_by(0.0)
+        return await run.Runner(mock.Mock(), args, Preference(), None, asyncio.Queue())._stand_by(0.0)
 
     assert asyncio.run(stand_by()) is lease
 

@@ -32,14 +32,19 @@ class Replicas:
         process = self._fleet.process(node_id)
         return process, ElectionReporter(process, "consumer", "command", tenure.ElectionOptions(lease_time=10))
 
-    def run(self, seconds: float, outcome: Outcome = Outcome.FAILED) -> list[list[str]]:
-        """Run the command on the next replica, and return the problems at each step."""
+    def run(self, seconds: float, outcome: Outcome = Outcome.FAILED, *, starting_s: float = 0) -> list[list[str]]:
+        """Run the command on the next replica, and return the problems at each step.
+
+        With ``starting_s``, it has a health check, which first passes after that time.
+        """
         process, reporter = next(self._turns)
         lease = process.acquire("consumer", lease_time=3600)
         assert lease is not None
         reporter.elected(lease)
         seen = []
-        for _ in range(int(seconds / STEP_S)):
+        for step in range(int(seconds / STEP_S)):
+            if starting_s:
+                reporter.starting(lease, step * STEP_S < starting_s)
             self._fleet.advance(STEP_S)
             seen.append([each for each in self._fleet.problems() if not each.endswith("flapping")])
         reporter.ended(lease, outcome, ChildProcessError(FAILURE))
@@ -132,6 +137,16 @@ def test_run_that_was_long_only_once_does_not_prolong_the_problem(
     for lifetime_s in (*lifetimes, 0, 0, 0):
         replicas.run(lifetime_s)
     *before, _, after = replicas.run(proof_s + STEP_S)
+    assert (all(problems == FAILING for problems in before), after) == (True, [])
+
+
+@pytest.mark.parametrize("start_period_s", [60, COMMAND_STABLE_S + STEP_S])
+def test_command_that_never_passes_its_check_stays_a_problem_until_it_does(fleet: Fleet, start_period_s: float) -> None:
+    replicas = Replicas(fleet)
+    for _ in range(3):
+        replicas.run(start_period_s, starting_s=start_period_s)
+    # The operator doubles the start period.
+    *before, after = replicas.run(2 * start_period_s + 2 * STEP_S, starting_s=2 * start_period_s + STEP_S)
     assert (all(problems == FAILING for problems in before), after) == (True, [])
 
 

@@ -12,6 +12,9 @@ On Linux, the guard also terminates descendants in other sessions, such as the c
 them apart from daemons, so ``--keep-daemons`` leaves both running. It also leaves the background jobs of a command
 that has succeeded.
 
+A command may have a *stop signal* of its own, in place of SIGTERM. Its children may not understand that signal, so only
+the command receives it, and only once, whatever the reason for stopping. They get SIGTERM when it has exited.
+
 The parent writes these lines to the control pipe:
 
 - ``deadline SECONDS``: set a new deadline, on the boot clock
@@ -105,6 +108,13 @@ def _read_status(process: int, *fields: bytes) -> list[bytes]:
     return [status.partition(b"\n%b:\t" % field)[2].partition(b"\n")[0] for field in fields]
 
 
+def _is_live(process: int) -> bool:
+    """Return False for a zombie. Raises OSError if the process no longer exists, or if /proc does not show it."""
+    state, threads = _read_status(process, b"State", b"Threads")
+    # A process whose main thread has exited looks like a zombie, even if its other threads are still running.
+    return not state.startswith((b"Z", b"X")) or threads != b"1"
+
+
 def running(session: int) -> dict[int, int] | None:
     """Map the PID of each live process in a session to its process group. Return None if /proc is unusable."""
     processes = _list_processes()
@@ -113,28 +123,43 @@ def running(session: int) -> dict[int, int] | None:
     found: dict[int, int] = {}
     for process in processes:
         with contextlib.suppress(OSError):  # The process may exit at any moment.
-            if os.getsid(process) != session:
-                continue
-            state, threads = _read_status(process, b"State", b"Threads")
-            # A process whose main thread has exited looks like a zombie, even if its other threads are still running.
-            if not state.startswith((b"Z", b"X")) or threads != b"1":
+            if os.getsid(process) == session and _is_live(process):
                 found[process] = os.getpgid(process)
     return found
 
 
-def descendant_groups(*, recursive: bool = True, skip_session: int | None = None) -> set[int]:
-    """Return the process groups of this process's descendants, or only those of its children and adopted orphans."""
+def descendants(ancestor: int, *, recursive: bool = True, skip_session: int | None = None) -> dict[int, int]:
+    """Map the PID of each descendant of a process, or only of each child and adopted orphan, to its process group."""
     children: dict[int, list[tuple[int, int]]] = {}
     for process in _list_processes() or []:
         with contextlib.suppress(OSError, ValueError):
             (parent,) = _read_status(process, b"PPid")
             if os.getsid(process) != skip_session:
                 children.setdefault(int(parent), []).append((process, os.getpgid(process)))
-    descendants = children.pop(os.getpid(), [])
-    for process, _ in descendants if recursive else ():
-        descendants.extend(children.pop(process, []))
+    found = children.pop(ancestor, [])
+    for process, _ in found if recursive else ():
+        found.extend(children.pop(process, []))
+    return dict(found)
+
+
+def descendant_groups(*, recursive: bool = True, skip_session: int | None = None) -> set[int]:
+    """Return the process groups of this process's ``descendants``."""
+    groups = descendants(os.getpid(), recursive=recursive, skip_session=skip_session).values()
     # The command is in the guard's own group until it has called setsid().
-    return {group for _, group in descendants} - {os.getpgrp()}
+    return set(groups) - {os.getpgrp()}
+
+
+def is_unkillable(process: int) -> bool:
+    """Return whether a process is running, and this one lacks the permission to signal it."""
+    try:
+        os.kill(process, 0)
+    except ProcessLookupError:
+        return False
+    except PermissionError:
+        with contextlib.suppress(OSError):
+            return _is_live(process)
+        return True
+    return False
 
 
 @functools.cache
@@ -203,31 +228,45 @@ class State:
         kill_lead: how many seconds before the deadline SIGKILL is sent.
         grace: the seconds between a termination request and SIGKILL. SIGKILL comes sooner if the deadline is near.
         keep_daemons: whether to leave daemons running, as described above.
+        stop_signal: the signal that asks the command itself to stop.
 
     Attributes:
         code: the command's exit status as a shell would report it, or None while it is running.
         ending_at: when the grace period began.
-        stop_signal: the signal that the guard itself has received, or 0.
+        received_signal: the signal that the guard itself has received, or 0.
         signaled: the recipients of the earlier decisions.
     """
 
     phase = GuardPhase.RUNNING
     code: int | None = None
     exited_at = ending_at = killed_at = _NEVER
-    stop_signal = 0
+    received_signal = 0
     session_ended = False
     signaled: frozenset[Recipient] = frozenset()
 
-    def __init__(self, deadline: float, term_lead: float, kill_lead: float, grace: float, keep_daemons: bool) -> None:
+    def __init__(
+        self, deadline: float, term_lead: float, kill_lead: float, grace: float, keep_daemons: bool, stop_signal: int
+    ) -> None:
         self.deadline = deadline
         self.term_lead = term_lead
         self.kill_lead = kill_lead
         self.grace = grace
         self.keep_daemons = keep_daemons
+        self.stop_signal = stop_signal
 
     @property
     def ending(self) -> bool:
         return self.phase >= GuardPhase.GRACEFUL
+
+    @property
+    def spares_session(self) -> bool:
+        """Whether the session is not signaled for now, because the command runs and has a stop signal of its own."""
+        return self.stop_signal != signal.SIGTERM and self.code is None
+
+    @property
+    def has_asked_to_stop(self) -> bool:
+        """Whether ``terminate_at`` has nothing to add to the signals that were already sent."""
+        return self.phase >= GuardPhase.TERMINATING or (self.ending and self.spares_session)
 
     @property
     def terminate_at(self) -> float:
@@ -264,18 +303,18 @@ def decide(state: State, now: float) -> dict[Recipient, int]:
 
 def _session_signal(state: State, now: float) -> int:
     """Return the signal that is due for the whole session, or 0."""
+    if state.has_asked_to_stop:
+        return 0
     expiring = now >= state.terminate_at
     if state.phase is GuardPhase.RUNNING:
-        return signal.SIGTERM if expiring else state.stop_signal
+        return signal.SIGTERM if expiring else state.received_signal
     if state.phase is GuardPhase.LEFTOVERS:
         # The remaining children would otherwise run without a lease.
         waited = now >= state.exited_at + min(LEFTOVER_WAIT_S, state.grace)
-        return signal.SIGTERM if expiring or waited or state.stop_signal else 0
-    if state.phase is GuardPhase.GRACEFUL:
-        # Signal whole process groups. If the members of a pipeline were stopped one by one, the consumer could take
-        # the producer's exit for the end of its input, and commit truncated data.
-        return signal.SIGTERM if expiring or state.code is not None else 0
-    return 0
+        return signal.SIGTERM if expiring or waited or state.received_signal else 0
+    # The phase is GRACEFUL. Signal whole process groups. If the members of a pipeline were stopped one by one, the
+    # consumer could take the producer's exit for the end of its input, and commit truncated data.
+    return signal.SIGTERM if expiring or state.code is not None else 0
 
 
 class Guard:
@@ -376,7 +415,7 @@ class Guard:
         return clock() >= self.state.terminate_at
 
     def _on_stop_signal(self, number: int, _frame: object) -> None:
-        self.state.stop_signal = number
+        self.state.received_signal = number
 
     def _exec_command(self, command: list[str], guard: int, error_write: int) -> None:
         """Replace this child process with the command. Never returns."""
@@ -386,6 +425,9 @@ class Guard:
             # Python ignores these two signals, and the command would inherit that setting.
             signal.signal(signal.SIGPIPE, signal.SIG_DFL)
             signal.signal(signal.SIGXFSZ, signal.SIG_DFL)
+            if self.state.spares_session:
+                # A shell starts its background jobs with SIGINT and SIGQUIT ignored, which many programs then respect.
+                signal.signal(self.state.stop_signal, signal.SIG_DFL)
             prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
             if os.getppid() != guard:
                 os._exit(127)
@@ -422,7 +464,7 @@ class Guard:
         while True:
             begun = clock()
             self._reap()
-            interrupted = state.ending or state.stop_signal or self._keyboard_interrupt
+            interrupted = state.ending or state.received_signal or self._keyboard_interrupt
             if state.keep_daemons and state.code == 0 and not interrupted:
                 return state.code
             if state.code is not None and not self._session_is_alive():
@@ -491,7 +533,7 @@ class Guard:
             sleep_s = min(max(0.02, 10 * scan_s), sleep_s)
         if state.phase is not GuardPhase.KILLING:
             next_step = min(
-                state.terminate_at if state.phase < GuardPhase.TERMINATING else _NEVER,
+                _NEVER if state.has_asked_to_stop else state.terminate_at,
                 state.orphans_at if now < state.orphans_at else _NEVER,
                 state.kill_at if state.ending else _NEVER,
             )
@@ -525,19 +567,23 @@ class Guard:
             elif word == b"signal":
                 self._keyboard_interrupt |= int(value) in (signal.SIGINT, signal.SIGQUIT)
                 self._send(int(value))
-            elif word == b"stop" and self.command_only:
-                self._stop(int(value))
+            elif word == b"stop" and self.command_only and not self.state.spares_session:
+                self._stop(int(value), "signal")
             elif word in (b"stop", b"end"):
                 self._end(int(value), "signal")
 
-    def _stop(self, number: int) -> None:
+    def _stop(self, number: int, why: str) -> None:
         """Begin a graceful shutdown, or repeat its signal."""
         self._send(number)
         self._send(signal.SIGCONT)
-        self._advance(GuardPhase.GRACEFUL, "signal")
+        self._advance(GuardPhase.GRACEFUL, why)
 
     def _end(self, number: int, why: str) -> None:
-        """Signal the whole session, and start the grace period unless it has already started."""
+        """Signal the whole session unless it is spared, and start the grace period unless it has already started."""
+        if self.state.spares_session:
+            if not self.state.ending:
+                self._stop(self.state.stop_signal, why)
+            return
         if not self.pid:
             self._queued_signals.append(number)
         else:
@@ -590,8 +636,8 @@ class Guard:
                 self.state.code = 128 - code if code < 0 else code
                 self.state.exited_at = clock()
                 self.state.phase = max(self.state.phase, GuardPhase.LEFTOVERS)
-                if self.state.stop_signal:
-                    self.report(f"interrupted {self.state.stop_signal}")
+                if self.state.received_signal:
+                    self.report(f"interrupted {self.state.received_signal}")
                 elif not self.state.ending:
                     self.report(f"finished {self.state.code}")
 
@@ -606,10 +652,10 @@ def main(argv: list[str]) -> int:
     status = int(argv[1])
     deadline, term_lead, kill_lead, grace = map(float, argv[2:6])
     keep_daemons, command_only, hangup_stops = (flag == "True" for flag in argv[6:9])
-    state = State(deadline, term_lead, kill_lead, grace, keep_daemons)
+    state = State(deadline, term_lead, kill_lead, grace, keep_daemons, stop_signal=int(argv[9]))
     guard = Guard(control, status, state, command_only, hangup_stops)
     try:
-        problem = guard.start(argv[9:])
+        problem = guard.start(argv[10:])
         if problem:
             guard.report("late" if problem == _LATE else f"failed {problem}")
             return 1

@@ -30,13 +30,17 @@ from tenure._settings import (
     SETTINGS,
     TIMEOUT,
     TLS,
+    Option,
     log_level,
 )
 from tenure.cli.entry import RELOAD_SIGNALS
 from tenure.cli.guarded.candidacy import Candidacy
 from tenure.cli.guarded.guarded_command import CommandOptions, GuardedCommand
+from tenure.cli.guarded.health_check import HEALTH_OPTIONS, HealthCheck, read_health_check, watch_health
 from tenure.cli.guarded.options import ELECTION, GRACE, LEASE_TIME, check_executable, read_election
 from tenure.cli.guarded.signals import Effect, Relay, Signals, listen, unchanged, until_signal
+from tenure.cli.guarded.supervise import lease_variables
+from tenure.cli.guarded.unkillable import watch_for_unkillable
 from tenure.cli.main import Signalled
 from tenure.cli.output import background_stderr, duration, printable
 from tenure.core.limits import RENEWED_LEASE_S, WAIT_MAX_S
@@ -63,9 +67,14 @@ Another replica then takes over, and this one is a standby again after a pause o
 'health' reports a command that keeps failing, and 'step-down' moves it to another replica.
 TENURE_NAME, TENURE_TOKEN and TENURE_SLOT are set in COMMAND's environment.
 
-SIGTERM, SIGQUIT and Ctrl-C end this process. COMMAND receives SIGTERM, and SIGKILL after --grace
-seconds. If the lease cannot be renewed, COMMAND and its children are stopped sooner, before another
-replica can start them. SIGHUP, SIGUSR1 and SIGUSR2 are passed to COMMAND, and ignored by a standby.
+SIGTERM, SIGQUIT and Ctrl-C end this process. COMMAND receives --stop-signal, and SIGKILL after
+--grace seconds. If the lease cannot be renewed, COMMAND and its children are stopped sooner, before
+another replica can start them. SIGHUP, SIGUSR1 and SIGUSR2 are passed to COMMAND, and ignored by a
+standby.
+
+To notice a COMMAND that hangs, pass --health-cmd. The check runs only where COMMAND runs, and not
+while COMMAND is stopping. After --health-retries failed checks in a row, COMMAND is stopped, and has
+failed. The options have the names of 'docker run', but take seconds without a unit.
 
 With --strategy, the best standby takes over, instead of the first. With --preempt-after, COMMAND
 also moves to a better replica when that has been waiting for so long.
@@ -85,6 +94,19 @@ example on a laptop (run this line in two terminals, in one directory, and stop 
   {prog} run clock --connect sqlite:///tenure.db -- sh -c 'while sleep 1; do date; done'
 """
 
+
+def _read_stop_signal(text: str) -> signal.Signals:
+    name = "SIG" + text.upper().removeprefix("SIG")
+    if name not in signal.Signals.__members__:
+        raise ValueError("it must be the name of a signal, such as INT or SIGQUIT")
+    if name in ("SIGKILL", "SIGSTOP", "SIGCONT"):
+        raise ValueError(f"{name} cannot ask a program to stop; to kill it at once, pass --grace 0")
+    return signal.Signals[name]
+
+
+STOP_SIGNAL: Final = Option(
+    "--stop-signal", "the signal that asks COMMAND to stop, if that is not TERM", _read_stop_signal, metavar="NAME"
+)
 # The error for a missing backend has to mention TENURE_LISTEN, so it does not come from the parser.
 _CONNECT: Final = replace(CONNECT, required=False)
 OPTIONS = (
@@ -98,7 +120,9 @@ OPTIONS = (
     log_level("warning"),
     replace(LEASE_TIME, default=RENEWED_LEASE_S),
     *ELECTION,
-    GRACE,
+    STOP_SIGNAL,
+    replace(GRACE, help="seconds between the stop signal and SIGKILL when stopping COMMAND"),
+    *HEALTH_OPTIONS,
 )
 
 DAEMON_SIGNALS: Final = (
@@ -122,6 +146,7 @@ def declare(parser: Parser) -> None:
 
 def execute(args: argparse.Namespace) -> int:
     preference = read_election(args, "run")
+    health_check = read_health_check(args)
     if status := check_executable(args.rest, f"run {args.name}"):
         return status
     if not (args.connect or args.discover):
@@ -130,7 +155,7 @@ def execute(args: argparse.Namespace) -> int:
             "set TENURE_LISTEN and TENURE_DISCOVER to form a Raft group, or pass --connect with the URL of a store, "
             "such as sqlite:///tenure.db on a laptop",
         )
-    asyncio.run(_run(args, preference))
+    asyncio.run(_run(args, preference, health_check))
     return 0
 
 
@@ -147,12 +172,12 @@ def _say(text: str) -> None:
     background_stderr.write(f"tenure: {printable(text)}\n")
 
 
-async def _run(args: argparse.Namespace, preference: Preference) -> None:
+async def _run(args: argparse.Namespace, preference: Preference, health_check: HealthCheck | None) -> None:
     signals = listen(DAEMON_SIGNALS, _announce)
     with contextlib.suppress(Signalled):
         coordinator = await until_signal(_open(args), signals)
         try:
-            await Runner(coordinator, args, preference, signals).run()
+            await Runner(coordinator, args, preference, health_check, signals).run()
         finally:
             await _close(coordinator, signals)
 
@@ -226,11 +251,17 @@ class Runner:
     """Alternates between waiting as a standby and running the command."""
 
     def __init__(
-        self, coordinator: AsyncCoordinator, args: argparse.Namespace, preference: Preference, signals: Signals
+        self,
+        coordinator: AsyncCoordinator,
+        args: argparse.Namespace,
+        preference: Preference,
+        health_check: HealthCheck | None,
+        signals: Signals,
     ) -> None:
         self._coordinator = coordinator
         self._name: str = args.name
         self._args = args
+        self._health_check = health_check
         self._signals = signals
         self._candidacy = Candidacy(coordinator, args, preference)
         self._options = CommandOptions(
@@ -240,6 +271,7 @@ class Runner:
             command_only=True,
             hangup_stops=False,
             leftovers_hint="if it went into the background, pass the option that keeps it in the foreground",
+            stop_signal=args.stop_signal or signal.SIGTERM,
         )
 
     async def run(self) -> None:
@@ -253,7 +285,7 @@ class Runner:
             slot = f"slot {lease.slot} of " if self._args.max_leaders > 1 else ""
             _say(f"this replica leads {slot}{self._name!r} with token {lease.token}; starting {self._options.argv[0]}")
             began = boot_clock()
-            status = await self._candidacy.lead(lease, command, self._signals)
+            status = await self._lead(lease, command)
             ran_s = boot_clock() - began
 
             outcome, ending = _ending(command, status, ran_s)
@@ -266,6 +298,34 @@ class Runner:
             await self._candidacy.release(lease, outcome, f"the command {ending}")
             if command.must_exit:
                 return
+
+    async def _lead(self, lease: AsyncLease, command: GuardedCommand) -> int:
+        """Run the command, and watch it until it begins to stop. Return its exit status."""
+
+        async def watch() -> None:
+            watchers = [asyncio.create_task(watch_for_unkillable(command, lease, self._candidacy.observer))]
+            if self._health_check is not None:
+                watchers.append(asyncio.create_task(self._stop_if_unhealthy(self._health_check, lease, command)))
+            await command.stopping.wait()
+            for watcher in watchers:
+                watcher.cancel()
+            await asyncio.wait(watchers)
+
+        watching = asyncio.create_task(watch())
+        try:
+            return await self._candidacy.lead(lease, command, self._signals)
+        finally:
+            command.stopping.set()
+            await watching
+
+    async def _stop_if_unhealthy(self, check: HealthCheck, lease: AsyncLease, command: GuardedCommand) -> None:
+        observer = self._candidacy.observer
+        observer.starting(lease, True)
+        failure = await watch_health(check, lease_variables(lease), lambda: observer.starting(lease, False), _say)
+        if not command.stopping.is_set():
+            command.unhealthy = failure
+            _say("the command is unhealthy; stopping it")
+            command.stop(signal.SIGTERM)
 
     async def _stand_by(self, pause_s: float) -> AsyncLease:
         await asyncio.sleep(pause_s)
@@ -311,6 +371,8 @@ def _ending(command: GuardedCommand, status: int, ran_s: float) -> tuple[Outcome
         return Outcome.LOST, "was stopped, because the lease was lost"
     if not command.ran:
         return Outcome.FAILED, "could not be started"
+    if command.unhealthy:
+        return Outcome.FAILED, f"was stopped, because {command.unhealthy}"
     # If the command had already exited, a later signal to this process is not the cause.
     if command.yielded or (command.must_exit and command.interrupted):
         return Outcome.CANCELLED, f"has stopped with status {status}"

@@ -22,6 +22,11 @@ if TYPE_CHECKING:
     from tenure.core.api.lease import AsyncLease
 
 
+def lease_variables(lease: AsyncLease) -> dict[str, str]:
+    """Return the variables that are added to the environment of a command."""
+    return {"TENURE_NAME": lease.name, "TENURE_TOKEN": str(lease.token), "TENURE_SLOT": str(lease.slot)}
+
+
 async def run_guarded(command: GuardedCommand, lease: AsyncLease, signals: Signals) -> int:
     """Run the command under ``lease``, and return the exit status.
 
@@ -35,7 +40,7 @@ async def run_guarded(command: GuardedCommand, lease: AsyncLease, signals: Signa
         # This process may have been paused since it acquired the lease.
         lease.check()
         command.start(
-            {"TENURE_NAME": lease.name, "TENURE_TOKEN": str(lease.token), "TENURE_SLOT": str(lease.slot)},
+            lease_variables(lease),
             deadline=boot_clock() + lease.remaining(),
             # Renewal starts after a third of the lease time, and can take another third to time out on a dead
             # connection. Leave time for a retry before sending SIGTERM.
