@@ -11,16 +11,17 @@ import pytest
 
 from tests.cli.support_cli import environ
 from tests.docs.printed.world import World
-from tests.support.project_files import ROOT
 
 
 @pytest.fixture(scope="module")
-def forker() -> Iterator[socket.socket]:
+def forker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[socket.socket]:
     for module in ("django", "fastapi", "flask", "httpx"):
         pytest.importorskip(module)
     ours, theirs = socket.socketpair()
     command = [sys.executable, "-m", "tests.docs.printed"]
-    with subprocess.Popen(command, stdin=theirs.fileno(), stdout=subprocess.DEVNULL, cwd=ROOT, env=environ({})), ours:
+    # Django is set up before the fork, so it resolves the relative path of the SQLite file in this directory.
+    cwd = tmp_path_factory.mktemp("forker")
+    with subprocess.Popen(command, stdin=theirs.fileno(), stdout=subprocess.DEVNULL, cwd=cwd, env=environ({})), ours:
         theirs.close()
         yield ours
 
