@@ -37,6 +37,22 @@ def test_advance_runs_each_scheduled_time_without_using_real_coordinator(tenure_
     assert not list(tenure_local.records.list())
 
 
+def test_retry_that_is_due_a_fraction_of_a_microsecond_after_a_tick_is_not_skipped(
+    tenure_local: tenure.Coordinator,
+) -> None:
+    attempts = []
+
+    @tenure.job(tenure_local, "job")
+    def job(run: Run) -> None:
+        attempts.append(run.id)
+        raise tenure.NotDone("not yet", retry_after=1000.001 + 3e-7)
+
+    with JobDriver(job) as driver:
+        driver.run("a")
+        driver.advance(8500)
+    assert len(attempts) == 9
+
+
 def test_every_crash_visits_each_crash_point_and_exposes_effect_outside_step(tenure_local: tenure.Coordinator) -> None:
     mails: list[str] = []
     counts = {}
