@@ -1,8 +1,8 @@
 // Ranks the site's search results. The weights are Sphinx's defaults, with three additions:
 //
 // - A page or section whose title contains the whole query comes first.
-// - Several words usually describe a symptom, so the runbook comes next if it has them all. Otherwise it would lose to
-//   every page that has one of the words in a heading.
+// - Several words usually describe a symptom, so a page of the runbook comes next if it has them all. Otherwise it would
+//   lose to every page that has one of the words in a heading.
 // - The pages about tenure's internals come last.
 var Scorer = {
   score: ([page, title, anchor, , score]) => {
@@ -11,7 +11,7 @@ var Scorer = {
     if (isInTitle && !anchor) {
       return score + 20;
     }
-    if (query.includes(" ") && (isInTitle || page === "docs/runbook")) {
+    if (query.includes(" ") && (isInTitle || page.startsWith("docs/runbook"))) {
       return isInTitle ? score + 18 : 17;
     }
     return /^docs\/(architecture|contributing|protocol|raft|storage|testing)$/.test(page) ? score - 12 : score;

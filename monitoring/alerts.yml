@@ -44,7 +44,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: 'Attempts to acquire a lease failed because the backend was unavailable.'
-          runbook: docs/runbook.md#backend-unreachable
+          runbook: docs/runbook/unreachable.md
 
       # This uses the outcomes that the backend recorded, so a run also fails if its process dies.
       - alert: TenureWorkFails
@@ -79,7 +79,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: 'The lease for {{ or $labels.name $labels.job }} was lost while in use: {{ $labels.reason }}.'
-          runbook: docs/runbook.md#the-leader-keeps-changing-or-a-lease-was-lost
+          runbook: docs/runbook/lease-lost.md
 
   - name: tenure-raft
     rules:
@@ -90,7 +90,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: 'The Raft group has no quorum, so leases cannot be acquired or renewed.'
-          runbook: docs/runbook.md#backend-no_quorum
+          runbook: docs/runbook/no-quorum.md
 
       - alert: TenureLeaderChangesOften
         expr: max by (job) (changes(tenure_raft_term[15m])) > 3

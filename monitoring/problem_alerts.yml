@@ -48,10 +48,19 @@ groups:
         annotations:
           summary: 'The {{ $labels.area }} {{ $labels.subject }} has an urgent problem, which "tenure health" describes.'
           runbook: >-
-            docs/runbook.md
+            docs/runbook
             {{- $subject := printf "job=%q, area=%q, subject=%q" $labels.job $labels.area $labels.subject }}
             {{- with printf "problem:tenure_problems:urgent{%s}" $subject | query }}
-            {{- "#" }}{{ $labels.area }}-{{ . | sortByLabel "kind" | first | label "kind" }}{{ end }}
+            {{- $problem := . | sortByLabel "kind" | first | label "kind" | printf "%s-%s" $labels.area }}
+            {{- if match "election-(dead|failing|hung|leaderless|unserved|overdue)" $problem }}/work-stopped{{ end }}
+            {{- if match "backend-second_group" $problem }}/ran-twice{{ end }}
+            {{- if match "job-(no_worker|overdue|unreadable)" $problem }}/job-stuck{{ end }}
+            {{- if match "backend-unreachable" $problem }}/unreachable{{ end }}
+            {{- if match "backend-no_quorum" $problem }}/no-quorum{{ end }}
+            {{- if match "backend-storage_nearly_full" $problem }}/disk-full{{ end }}
+            {{- if match "backend-incident" $problem }}/failover{{ end }}
+            {{- if match "backend-certificate_unusable" $problem }}/secrets{{ end }}
+            {{- end }}.md
 
       # An urgent problem in between does not restart the delay.
       - alert: TenureProblem
@@ -61,10 +70,18 @@ groups:
         annotations:
           summary: 'The {{ $labels.area }} {{ $labels.subject }} has a problem, which "tenure health" describes.'
           runbook: >-
-            docs/runbook.md
+            docs/runbook
             {{- $subject := printf "job=%q, area=%q, subject=%q" $labels.job $labels.area $labels.subject }}
             {{- with printf "problem:tenure_problems:max{%s, kind!='failed'} unless problem:tenure_problems:urgent" $subject | query }}
-            {{- "#" }}{{ $labels.area }}-{{ . | sortByLabel "kind" | first | label "kind" }}{{ end }}
+            {{- $problem := . | sortByLabel "kind" | first | label "kind" | printf "%s-%s" $labels.area }}
+            {{- if match "backend-node_stalling|election-flapping" $problem }}/lease-lost{{ end }}
+            {{- if match "job-duplicate" $problem }}/ran-twice{{ end }}
+            {{- if match "job-(in_doubt|retrying|too_long)" $problem }}/job-stuck{{ end }}
+            {{- if match "job-skipped" $problem }}/schedule-missed{{ end }}
+            {{- if match "backend-(voter_missing|too_few_voters|zone_has_majority|static_group)" $problem }}/machine-down{{ end }}
+            {{- if match "backend-recovering" $problem }}/failover{{ end }}
+            {{- if match "backend-certificate_expiring" $problem }}/secrets{{ end }}
+            {{- end }}.md
 
       # The longer delay lets the next run of a frequent schedule succeed. An urgent problem in between does not restart it.
       - alert: TenureJobFailed
@@ -75,14 +92,14 @@ groups:
         labels: {severity: page}
         annotations:
           summary: '{{ $labels.subject }} has failed, and has not recovered.'
-          runbook: docs/runbook.md#job-failed
+          runbook: docs/runbook/job-stuck.md
 
       - alert: TenureJobFailsOften
         expr: changes(problem:tenure_problems:failed[30m]) >= 5 unless min_over_time(problem:tenure_problems:failed[5m]) == 1
         labels: {severity: ticket}
         annotations:
           summary: '{{ $labels.subject }} has failed and recovered several times within 30 minutes.'
-          runbook: docs/runbook.md#job-failed
+          runbook: docs/runbook/job-stuck.md
 
       - alert: TenureHealthUnknown
         expr: max by (job) (tenure_health_checked) == 0 or absent(tenure_health_checked)

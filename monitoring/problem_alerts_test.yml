@@ -47,22 +47,22 @@ tests:
           - exp_labels: {severity: ticket, job: web, area: backend, subject: "b:1"}
             exp_annotations:
               summary: The backend b:1 has a problem, which "tenure health" describes.
-              runbook: docs/runbook.md#backend-voter_missing
+              runbook: docs/runbook/machine-down.md
       - alertname: TenureUrgentProblem
         eval_time: 20m
         exp_alerts:
           - exp_labels: {severity: page, job: web, area: job, subject: backup}
             exp_annotations:
               summary: The job backup has an urgent problem, which "tenure health" describes.
-              runbook: docs/runbook.md#job-no_worker
+              runbook: docs/runbook/job-stuck.md
           - exp_labels: {severity: page, job: web, area: job, subject: index}
             exp_annotations:
               summary: The job index has an urgent problem, which "tenure health" describes.
-              runbook: docs/runbook.md#job-overdue
+              runbook: docs/runbook/job-stuck.md
           - exp_labels: {severity: page, job: web, area: election, subject: poll}
             exp_annotations:
               summary: The election poll has an urgent problem, which "tenure health" describes.
-              runbook: docs/runbook.md#election-dead
+              runbook: docs/runbook/work-stopped.md
 
   - name: subjects whose problems take turns, so that no kind lasts for an alert's delay
     interval: 1m

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from tests.advice.support import Operator
-from tests.docs.markdown import at_ports, blocks
+from tests.docs.markdown import at_ports, blocks, markdown_files
 from tests.docs.support_terminals import Reader, Terminal, as_replica
 from tests.support import eventually
 
@@ -21,6 +21,8 @@ SHOP = f"python {Path(__file__).with_name('program_shop.py')}"
 # What differs from run to run: an omission, an address or node id, an id or a key, a number, and a column's width.
 _VARIABLE = re.compile(r"(…)|(\b(?:web|db)-\d(?::\d+)?|\b[0-9a-f]{8}[0-9a-f-]*\b)|(\d+(?:\.\d+)?)|( +)|(.)")
 _PATTERNS = (".*", r"\S+", r"[\d.]+", " +")
+
+PAGES = [name for name in markdown_files() if name.startswith("docs/runbook/")]
 
 
 def missing_lines(block: str, seen: str) -> list[str]:
@@ -35,7 +37,8 @@ def missing_lines(block: str, seen: str) -> list[str]:
 
 def output_block(piece: str) -> str:
     """Return the runbook's only block of output that contains ``piece``."""
-    found = [each.text for each in blocks("docs/runbook.md") if each.language == "text" and piece in each.text]
+    shown = [block for page in PAGES for block in blocks(page) if block.language == "text"]
+    found = [block.text for block in shown if piece in block.text]
     assert len(found) == 1, f"{len(found)} blocks contain {piece!r}"
     return found[0]
 

@@ -1,4 +1,4 @@
-"""Each incident of docs/runbook.md is staged, prints what the page shows, and ends when its entry is followed."""
+"""Each incident of docs/runbook/ is staged, prints what its page shows, and ends when that page is followed."""
 
 from __future__ import annotations
 

@@ -142,7 +142,7 @@ def test_replicas_survive_a_migration_a_new_secret_and_a_lost_majority(reader: R
     with tenure.connect(addresses[3], secret=new, timeout=30, wait=False) as client:
         eventually(lambda: not client.ready(), 60, "the survivor has no quorum")
     assert probe(http[3], "/readyz") == probe(http[3], "/healthz") == 200
-    reader.run(inside(3, typed("docs/runbook.md", "shop -- tenure recover") + " --longest-lease 10"))
-    reader.run(inside(3, typed("docs/runbook.md", "shop -- tenure incident")))
+    reader.run(inside(3, typed("docs/runbook/no-quorum.md", "shop -- tenure recover") + " --longest-lease 10"))
+    reader.run(inside(3, typed("docs/runbook/no-quorum.md", "shop -- tenure incident")))
     wait_for_more(replicas[3], "consumed a batch")
     wait_for_more(replicas[3], "refreshed the prices")

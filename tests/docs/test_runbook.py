@@ -1,4 +1,4 @@
-"""Every problem leads to its entry in docs/runbook.md. tests/advice/test_runbook.py stages the incidents."""
+"""Every problem leads to its page in docs/runbook/. tests/advice/test_runbook.py stages the incidents."""
 
 from __future__ import annotations
 
@@ -6,33 +6,43 @@ import ast
 import re
 
 from tenure.core.problems import runbook_link
-from tests.advice.night import missing_lines, output_block
-from tests.docs.markdown import anchor_of, blocks, rows
-from tests.support.project_files import files, nodes, read
+from tests.advice.night import PAGES, missing_lines, output_block
+from tests.docs.markdown import anchors, blocks, rows
+from tests.support.project_files import files, nodes, project_files, read
 
-PAGE = "docs/runbook.md"
-# The anchors of an entry's problems stand just above its heading.
-ENTRY = re.compile(r"^(?:(<a id=[^\n]*)\n\n)?## ([^\n]*)\n(.*?)(?=^<a id=|^## |\Z)", re.MULTILINE | re.DOTALL)
-ENTRIES = ENTRY.findall(read(PAGE))
+INDEX = "docs/runbook.md"
 
 
-def test_every_kind_of_problem_is_linked_to_an_entry_that_names_it() -> None:
+def test_every_kind_of_problem_is_linked_to_a_page_that_names_it() -> None:
     # tests/monitoring/test_alerts.py compares this table with the product's kinds.
     kinds = [(row[1], row[0].strip("`")) for row in rows("docs/monitoring.md", "## Problems")]
-    index = {row[0]: row[1] for row in rows(PAGE, "# Troubleshooting")}
+    index = {row[0]: row[1] for row in rows(INDEX, "# Troubleshooting")}
     for area, kind in kinds:
-        anchor = runbook_link(area, kind).removeprefix(f"{PAGE}#")
-        ((title, text),) = [(title, text) for anchors, title, text in ENTRIES if f'<a id="{anchor}">' in anchors]
+        page = runbook_link(area, kind)
+        assert page in PAGES, kind
+        text = read(page)
+        title = text.partition("\n")[0].removeprefix("# ")
         assert f"`{kind}`" in text or f": {kind}, since" in text
-        assert f"`{kind}`" in index[f"[{title}](#{anchor_of(title)})"]
-    assert read(PAGE).count("<a id=") == len(kinds)
+        assert f"`{kind}`" in index[f"[{title}]({page.removeprefix('docs/')})"]
 
 
-def test_every_entry_answers_the_same_questions() -> None:
-    assert ENTRIES
-    for _, title, text in ENTRIES:
-        for part in ("```text", "### Is work affected?", "### What to do", "### It is over when"):
-            assert part in text, title
+def test_every_page_answers_the_same_questions() -> None:
+    assert PAGES
+    for page in PAGES:
+        for part in ("```text", "\n## Is work affected?", "\n## What to do", "\n## It is over when"):
+            assert part in read(page), page
+
+
+def test_pages_that_the_product_and_its_printed_output_name_exist() -> None:
+    sources = [name for name in project_files() if name.endswith((".py", ".js", ".md", ".yml", ".yaml", ".json"))]
+    named = {
+        found
+        for name in sources
+        if not name.startswith("tests/")
+        for found in re.findall(r"\b(docs/[\w/-]+\.md)(?:#([\w-]+))?", read(name))
+    }
+    assert not {page for page, _ in named} - set(sources)
+    assert not [(page, anchor) for page, anchor in named if anchor and anchor not in anchors(page)]
 
 
 def test_all_output_is_compared_with_a_staged_incident() -> None:
@@ -42,8 +52,10 @@ def test_all_output_is_compared_with_a_staged_incident() -> None:
         if isinstance(node, ast.Call) and ast.unparse(node.func) == "night.matches_the_page"
         for piece in node.args
     }
-    with_output = [each for each in blocks(PAGE) if each.language == "text" and missing_lines(each.text, "")]
-    assert not [each.line for each in with_output if each.text not in compared]
+    with_output = [
+        each for page in PAGES for each in blocks(page) if each.language == "text" and missing_lines(each.text, "")
+    ]
+    assert not [(each.file, each.line) for each in with_output if each.text not in compared]
 
 
 def test_comparison_allows_other_addresses_and_numbers_but_no_other_words() -> None:
@@ -59,6 +71,6 @@ def test_documented_waiting_reasons_exist() -> None:
         for node in nodes(name)
         if isinstance(node, ast.Constant) and isinstance(node.value, str)
     ]
-    reasons = [cells[0].strip("`") for cells in rows(PAGE, "\n## A replica never becomes ready")]
+    reasons = [cells[0].strip("`") for cells in rows("docs/runbook/not-ready.md")]
     assert reasons
     assert not [reason for reason in reasons if not any(reason in text for text in texts)]

@@ -124,7 +124,7 @@ def test_the_command_reports_a_group_that_it_cannot_reach(tmp_path: Path) -> Non
     shown = run(tmp_path, f"health --connect {address} --timeout 0.2", 1)
     assert shown.startswith("backend raft: unreachable, since ")
     assert address in shown
-    assert shown.endswith("\n    See docs/runbook.md#backend-unreachable\n1 problem\n")
+    assert shown.endswith("\n    See docs/runbook/unreachable.md\n1 problem\n")
     with tenure.join(address, single=True, ephemeral=True):
         assert run(tmp_path, f"health --connect {address}") == "no problems\n"
 

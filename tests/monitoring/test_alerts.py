@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import http.server
 import itertools
+import json
 import re
 import subprocess
 import threading
@@ -21,14 +22,14 @@ import tenure
 import tenure.observe
 from tenure.cluster.replica import metrics
 from tenure.core.holder_metrics import NAME_GAUGES
-from tenure.core.problems import problem
+from tenure.core.problems import problem, runbook_link
 from tenure.core.values import moment
 from tenure.health.backend import BACKEND_KINDS
 from tenure.health.metrics import problem_gauges
 from tenure.jobs.admin.health import PROBLEM_KINDS
 from tenure.observe.metrics import COUNTERS, HISTOGRAMS
 from tests.cluster.support_metrics import MeteredGroup
-from tests.docs.markdown import anchors, rows
+from tests.docs.markdown import rows
 from tests.monitoring.support import (
     EXPRESSIONS,
     PAGE,
@@ -62,12 +63,35 @@ def test_every_alert_has_a_severity_and_a_runbook() -> None:
     assert len(rules) == 14
     for name, rule in rules:
         (link,) = re.findall(r"runbook: (?:>-\s+)?(\S+)", rule)
-        # problem_alerts_test.yml checks the anchors that a template adds.
-        page, _, anchor = link.partition("#")
-        assert page == "docs/runbook.md" or anchor == name.lower()
-        assert anchor in anchors(page) or "| query" in rule
+        # The next test checks the links that a template builds, and tests/docs/test_runbook.py that the others exist.
+        assert link.startswith("docs/runbook") or link == f"docs/monitoring.md#{name.lower()}"
         severity = re.search(r"severity: (page|ticket)", rule).group(1)  # type: ignore[union-attr]
         assert f"### {name}\n\n*{severity.capitalize()}.*" in read("docs/monitoring.md")
+
+
+def test_alert_links_to_the_same_page_as_its_problem(tmp_path: Path) -> None:
+    alerts = {
+        "page": ("TenureUrgentProblem", 'The {area} x has an urgent problem, which "tenure health" describes.'),
+        "ticket": ("TenureProblem", 'The {area} x has a problem, which "tenure health" describes.'),
+    }
+    tests = []
+    for quoted_kind, area, *_, severity in rows("docs/monitoring.md", "## Problems"):
+        kind = quoted_kind.strip("`")
+        alert, summary = alerts[severity]
+        if kind == "failed":
+            alert, summary = "TenureJobFailed", "x has failed, and has not recovered."
+        expected = {
+            "exp_labels": {"severity": severity, "area": area, "subject": "x"},
+            "exp_annotations": {"summary": summary.format(area=area), "runbook": runbook_link(area, kind)},
+        }
+        series = {"series": f'tenure_problems{{area="{area}", subject="x", kind="{kind}"}}', "values": "1x10"}
+        check = {"alertname": alert, "eval_time": "10m", "exp_alerts": [expected]}
+        tests.append({"interval": "1m", "input_series": [series], "alert_rule_test": [check]})
+    file = tmp_path / "links.yml"
+    file.write_text(json.dumps({"rule_files": [str(ROOT / PROBLEM_RULES)], "tests": tests}))
+    command = [needs("promtool"), "test", "rules", str(file)]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
 def test_every_kind_of_problem_is_documented_with_the_severity_of_its_alert() -> None:

@@ -11,6 +11,45 @@ Area = Literal["backend", "election", "job"]
 # A job, leader or supervisor may be without a process for this long, for example during a deployment.
 NO_WORKER_S: Final = 120.0
 
+# The pages in docs/runbook/, by area and kind. monitoring/problem_alerts.yml links to the same pages.
+_RUNBOOK_PAGES: Final = {
+    "backend": {
+        "node_stalling": "lease-lost",
+        "second_group": "ran-twice",
+        "unreachable": "unreachable",
+        "voter_missing": "machine-down",
+        "too_few_voters": "machine-down",
+        "zone_has_majority": "machine-down",
+        "static_group": "machine-down",
+        "no_quorum": "no-quorum",
+        "storage_nearly_full": "disk-full",
+        "recovering": "failover",
+        "incident": "failover",
+        "certificate_expiring": "secrets",
+        "certificate_unusable": "secrets",
+    },
+    "election": {
+        "dead": "work-stopped",
+        "failing": "work-stopped",
+        "hung": "work-stopped",
+        "leaderless": "work-stopped",
+        "unserved": "work-stopped",
+        "overdue": "work-stopped",
+        "flapping": "lease-lost",
+    },
+    "job": {
+        "duplicate": "ran-twice",
+        "failed": "job-stuck",
+        "in_doubt": "job-stuck",
+        "retrying": "job-stuck",
+        "too_long": "job-stuck",
+        "no_worker": "job-stuck",
+        "overdue": "job-stuck",
+        "unreadable": "job-stuck",
+        "skipped": "schedule-missed",
+    },
+}
+
 
 @dataclass(frozen=True, slots=True)
 class Problem:
@@ -40,9 +79,6 @@ def problem(area: Area, subject: str, kind: str, since: datetime, message: str) 
 
 
 def runbook_link(area: str, kind: str) -> str:
-    """Return where the documentation explains a problem.
-
-    The runbook has an anchor for each kind, so that it alone decides which of its entries that is. The dashboard and
-    the alert rules build the same link.
-    """
-    return f"docs/runbook.md#{area}-{kind}"
+    """Return the page of the documentation that explains a problem."""
+    page = _RUNBOOK_PAGES[area].get(kind)
+    return "docs/runbook.md" if page is None else f"docs/runbook/{page}.md"

@@ -29,7 +29,7 @@ function problemLine(problem, named) {
         "small",
         app.now - since > OLD_S && ["Started ", relative(since), " · "],
         "See ",
-        h("code.runbook", `docs/runbook.md#${area}-${kind}`),
+        h("code.runbook", problem.runbook),
       ),
     ),
     h("div.actions", problem.job && jobProblemActions(problem, named), kind === "incident" && incidentButton("Answer")),

@@ -145,9 +145,9 @@ def recover(trial: Trial, random: Random) -> None:
     # A new replica that has not found the survivor yet may advise --empty, if the data is lost. It is not.
     advice = re.compile(r"run '(tenure recover --connect \S+)'")
     command, *_ = wait(lambda: advice.findall(service.run(health)), "`tenure health` advises a recovery")
-    service.run(typed("docs/runbook.md", "shop -- tenure recover").replace("tenure recover", command))
+    service.run(typed("docs/runbook/no-quorum.md", "shop -- tenure recover").replace("tenure recover", command))
     service.replace_destroyed()
-    service.run(f"BEFORE={before}\n" + typed("docs/runbook.md", "shop -- tenure incident"))
+    service.run(f"BEFORE={before}\n" + typed("docs/runbook/no-quorum.md", "shop -- tenure incident"))
     for order in trial.unshipped():
         wait(partial(trial.customers.post, f"/orders/{order}"), f"order {order} is submitted again")
 

@@ -1,4 +1,4 @@
-"""Follows docs/deployment.md, the repairs in docs/runbook.md, and the section on Kubernetes in docs/more-stores.md."""
+"""Follows docs/deployment.md, the repairs in docs/runbook/, and the section on Kubernetes in docs/more-stores.md."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ with tenure.connect(timeout=120) as coordinator:
 
 
 def _repair(shell: Shell, commands: str) -> None:
-    shell.run(typed("docs/runbook.md", "# command:"))
+    shell.run(typed("docs/runbook/no-quorum.md", "# command:"))
     running = "kubectl wait pod tenure-0 tenure-1 tenure-2 --for 'jsonpath={.status.phase}=Running'"
     wait(lambda: shell.succeeds(running), "the idle pods run")
-    shell.run(typed("docs/runbook.md", "peers=") + "\n" + commands)
-    shell.run(typed("docs/runbook.md", "foreground kubectl apply"))
+    shell.run(typed("docs/runbook/no-quorum.md", "peers=") + "\n" + commands)
+    shell.run(typed("docs/runbook/no-quorum.md", "foreground kubectl apply"))
     shell.run(AWAIT_NODES)
 
 
@@ -56,13 +56,13 @@ def nodes_on_kubernetes(shell: Shell) -> None:
         raise Halted("the rollout has lost a record")
 
     print_line("restoring the backup")
-    restore = typed("docs/runbook.md", "snapshot restore")
+    restore = typed("docs/runbook/no-quorum.md", "snapshot restore")
     _repair(shell, restore)
     if _add_record(shell, "before-backup") or not _add_record(shell, "after-backup"):
         raise Halted("the group's records are not those of the backup")
 
     print_line("recovering from one volume")
-    recover = typed("docs/runbook.md", "--save survivor")
+    recover = typed("docs/runbook/no-quorum.md", "--save survivor")
     _repair(shell, recover + "\n" + restore.replace("for n in 0 1 2", "for n in 1 2"))
     if _add_record(shell, "after-backup"):
         raise Halted("the recovery has lost a record of the surviving volume")
