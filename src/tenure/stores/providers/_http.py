@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import base64
 import json
+import ssl
 from collections.abc import Callable, Mapping, Sequence
 from email.utils import parsedate_to_datetime
 from typing import Any, NamedTuple
@@ -14,6 +15,7 @@ from typing import Any, NamedTuple
 import urllib3
 
 from tenure.runtime.errors import Unavailable, UsageError
+from tenure.runtime.tls_contexts import driver_context
 from tenure.stores.connections import Connections, timeout_per_host
 
 
@@ -44,6 +46,19 @@ class Reply(NamedTuple):
         return f"HTTP {self.status}: {str(message)[:300]}"
 
 
+def _restrict_trust(pool: urllib3.PoolManager) -> urllib3.PoolManager:
+    """Make a new pool trust only the authority that it was given, if any, even if ``ssl`` has been patched."""
+    settings = pool.connection_pool_kw
+    has_authority = settings.get("ca_certs") or settings.get("ca_cert_data")
+    if has_authority and settings.get("cert_reqs") != ssl.CERT_NONE:
+        # urllib3 loads the certificates into the context, but sets these two options only on its own contexts.
+        context = driver_context()
+        context.hostname_checks_common_name = False
+        context.post_handshake_auth = True
+        settings["ssl_context"] = context
+    return pool
+
+
 class HttpServers:
     """Sends requests to one of several equivalent servers, and switches to the next server after a failure.
 
@@ -55,7 +70,7 @@ class HttpServers:
 
     def __init__(self, urls: Sequence[str], make_pool: Callable[[], urllib3.PoolManager]) -> None:
         self._urls = urls
-        self._pools = Connections(lambda _: make_pool(), urllib3.PoolManager.clear)
+        self._pools = Connections(lambda _: _restrict_trust(make_pool()), urllib3.PoolManager.clear)
         self._current = 0
 
     def request(self, method: str, path: str, body: object, headers: Mapping[str, str], timeout: float) -> Reply:

@@ -8,14 +8,16 @@ without a compiler. It detects failovers by recording the identity of the last s
 from __future__ import annotations
 
 import contextlib
+import ssl
 from collections.abc import Iterator, Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
 from tenure.core.index import RESERVATION_S, QueueSize, Want
 from tenure.core.promises import Promises
 from tenure.runtime.errors import OTHER_RELEASE_HINT, AuthenticationError, UsageError
 from tenure.runtime.extras import extra
+from tenure.runtime.tls_contexts import driver_context
 from tenure.stores.connections import Connections
 from tenure.stores.index import IndexEntry, first_due
 from tenure.stores.providers._urls import parts
@@ -59,18 +61,43 @@ _NO_COLUMN: Final = 1054
 _FORBIDDEN: Final = (1044, 1142, 1143)
 
 
-def _tls(options: dict[str, str]) -> dict[str, Any]:
-    """Convert the TLS options of the ``mysql`` command to PyMySQL arguments."""
+class _Tls(NamedTuple):
+    """The TLS options of the ``mysql`` command."""
+
+    mode: str
+    authority: str | None
+    certificate: str | None
+    key: str | None
+
+    def arguments(self) -> dict[str, Any]:
+        """Read the files, which may have been renewed, and return PyMySQL's arguments for a new connection."""
+        if self.mode in ("DISABLED", "PREFERRED"):
+            return {"ssl_disabled": self.mode == "DISABLED"}
+        context = driver_context()
+        context.check_hostname = self.mode == "VERIFY_IDENTITY"
+        if self.mode == "REQUIRED":
+            context.verify_mode = ssl.CERT_NONE
+        else:
+            context.load_verify_locations(self.authority)
+        if self.certificate:
+            context.load_cert_chain(self.certificate, self.key)
+        return {"ssl": context}
+
+
+def _tls(options: dict[str, str]) -> _Tls:
     mode, authority, certificate, key = (options.get(name) or options.get(name.replace("-", "_")) for name in _TLS)
     mode = (mode or ("VERIFY_IDENTITY" if authority else "REQUIRED" if certificate else "PREFERRED")).upper()
     if mode not in _MODES:
         raise UsageError(f"unknown ssl-mode {mode}", f"use one of {', '.join(_MODES)}")
-    if mode in ("DISABLED", "PREFERRED"):
-        return {"ssl_disabled": mode == "DISABLED"}
-    if mode != "REQUIRED" and not authority:
+    if mode in ("VERIFY_CA", "VERIFY_IDENTITY") and not authority:
         raise UsageError(f"ssl-mode={mode} requires ssl-ca", "set ssl-ca to the path of the CA certificate")
-    checks = {"verify_mode": mode != "REQUIRED", "check_hostname": mode == "VERIFY_IDENTITY"}
-    return {"ssl": {"ca": authority, **checks, **({"cert": certificate, "key": key} if certificate else {})}}
+    return _Tls(mode, authority, certificate, key)
+
+
+class _Connection(pymysql.Connection):  # type: ignore[misc]  # PyMySQL has no type annotations
+    def _create_ssl_ctx(self, given: Any) -> Any:
+        # PyMySQL recognizes a context by the class ``ssl.SSLContext``, which truststore replaces.
+        return super()._create_ssl_ctx(given) if isinstance(given, dict) else given
 
 
 class MysqlStore(Store):
@@ -87,14 +114,15 @@ class MysqlStore(Store):
         self._arguments: dict[str, Any] = {
             "host": address.hostname, "port": address.port or 3306, "unix_socket": found.options.get("unix_socket"),
             "user": found.user or None, "password": found.password.encode(), "database": found.path,
-            **_tls(found.options),
         }  # fmt: skip
+        self._tls = _tls(found.options)
         self._connections: Connections[Any] = Connections(self._connect, lambda connection: connection.close())
 
     def _connect(self, timeout: float) -> Any:
         with self._translate_error():
-            return pymysql.connect(
-                **self._arguments, autocommit=True, init_command=_SESSION, program_name="tenure",
+            return _Connection(
+                **self._arguments, **self._tls.arguments(),
+                autocommit=True, init_command=_SESSION, program_name="tenure",
                 connect_timeout=timeout, read_timeout=timeout, write_timeout=timeout,
             )  # fmt: skip
 

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import socket
 from collections.abc import Iterator
 from typing import Any, Final
 
@@ -19,6 +20,7 @@ from tenure.core.promises import Promises
 from tenure.runtime.errors import AuthenticationError, Unavailable, UsageError
 from tenure.runtime.extras import extra
 from tenure.runtime.threads import DaemonThread
+from tenure.runtime.tls_contexts import driver_context
 from tenure.stores.connections import Connections
 from tenure.stores.providers._urls import parts
 from tenure.stores.store import Document, Seen, Store
@@ -26,12 +28,28 @@ from tenure.stores.store import Document, Seen, Store
 with extra("zookeeper"):
     from kazoo.client import KazooClient
     from kazoo.exceptions import AuthFailedError, NoAuthError, NodeExistsError, NoNodeError, RolledBackError
+    from kazoo.handlers.threading import SequentialThreadingHandler
     from kazoo.security import make_digest_acl
 
 PAGE: Final = 100
 ID_BYTES: Final = 16
 # kazoo logs the password at DEBUG level, so it gets a disabled logger outside the application's logger hierarchy.
 _DISABLED_LOGGER: Final = logging.Logger("kazoo", logging.CRITICAL + 1)
+
+
+class _Handler(SequentialThreadingHandler):  # type: ignore[misc]  # kazoo has no type annotations
+    """Trusts only ``ca``, if it is given. kazoo would trust the system's authorities too."""
+
+    def create_connection(self, **options: Any) -> Any:
+        if not options["ca"]:
+            return super().create_connection(**options)
+        context = driver_context()
+        context.load_verify_locations(options["ca"])
+        if options["certfile"]:
+            context.load_cert_chain(options["certfile"], options["keyfile"])
+        with socket.create_connection(options["address"], options["timeout"]) as plain:
+            plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            return context.wrap_socket(plain, server_hostname=options["hostname"])
 
 
 def _disconnect(client: Any) -> None:
@@ -77,7 +95,10 @@ class ZookeeperStore(Store):
 
     def _connect(self, timeout: float) -> Any:
         client = KazooClient(
-            **self._arguments, logger=_DISABLED_LOGGER, connection_retry={"max_tries": -1, "max_delay": 1.0}
+            **self._arguments,
+            handler=_Handler(),
+            logger=_DISABLED_LOGGER,
+            connection_retry={"max_tries": -1, "max_delay": 1.0},
         )
         if not client.start_async().wait(timeout):
             _disconnect(client)
