@@ -114,7 +114,7 @@ class RealEnv(LoopEnv):
             address.host, DIAL_DNS_FRACTION * timeout_s, DIAL_DNS_PATIENCE_S
         )
         try:
-            opened = await asyncio.wait_for(self._connect(hosts, address.port, factory, until), until - self.clock())
+            opened = await self._within(self._connect(hosts, address.port, factory, until), until - self.clock())
         except (OSError, asyncio.TimeoutError) as error:
             if dns_error is None:
                 raise
@@ -128,14 +128,16 @@ class RealEnv(LoopEnv):
         """Try the IP addresses in turn. Each gets an equal share of the remaining time, since it may never respond."""
         for index, host in enumerate(hosts[:-1]):
             share_s = (until - self.clock()) / (len(hosts) - index)
-            with contextlib.suppress(OSError):
+            with contextlib.suppress(OSError, asyncio.TimeoutError):
                 return await self._within(self._loop.create_connection(factory, host, port), share_s)
         return await self._loop.create_connection(factory, hosts[-1], port)
 
     async def _within(self, opening: Coroutine[Any, Any, Any], limit_s: float) -> Any:
-        """Await ``opening``, and raise TimeoutError after ``limit_s`` seconds.
+        """Await ``opening``, and raise ``asyncio.TimeoutError`` after ``limit_s`` seconds.
 
         This avoids ``wait_for``, which on Python 3.10 and 3.11 swallows a cancellation that coincides with the result.
+        It also cancels ``opening`` before the caller hears of it. uvloop then closes the socket without telling the
+        protocol, which would go on writing until the caller has closed it.
         """
         task = self._loop.create_task(opening)
         completed = False
@@ -147,7 +149,7 @@ class RealEnv(LoopEnv):
                 task.cancel()
                 task.add_done_callback(_close_late_connection)
         if not completed:
-            raise TimeoutError("no response")
+            raise asyncio.TimeoutError("no response")
         return task.result()
 
     async def resolve(self, host: str, timeout_s: float) -> list[str]:

@@ -144,7 +144,7 @@ def test_connection_established_after_timeout_is_closed() -> None:
             return Transport(), asyncio.Protocol()
 
     async def story() -> None:
-        with pytest.raises(TimeoutError):
+        with pytest.raises(asyncio.TimeoutError):
             await RealEnv(asyncio.get_running_loop())._within(late(), 0.01)
         for _ in range(5):
             await asyncio.sleep(0)
