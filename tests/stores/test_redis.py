@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import re
 import socket
 import subprocess
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, cast
 
@@ -16,6 +18,7 @@ import trustme
 
 import tenure
 from tenure.errors import AuthenticationError, LossReason
+from tenure.runtime import logs
 from tenure.stores import connect, lookup
 from tenure.stores.store import Read, Swap
 from tenure.testing import StoreContract
@@ -251,6 +254,27 @@ def test_out_of_memory_fails_only_the_write_in_a_batch() -> None:
         refused, deletion, seen = cast(Any, store.many(cast(Any, requests), TIMEOUT_S))
     assert isinstance(refused, tenure.Unavailable)
     assert (deletion[0], seen.version) == (True, kept.version)
+
+
+@pytest.mark.shows("T10")
+def test_server_that_refuses_only_writes_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO, "tenure")
+    with Redis().running() as own, tenure.connect(f"{own.url}?grace=0", timeout=60) as coordinator:
+        own.execute("CONFIG", "SET", "maxmemory", 1)
+        with ThreadPoolExecutor(4) as threads:
+            writes = [threads.submit(coordinator.records.put, f"key{number}", b"") for number in range(4)]
+
+            def has_refused_many_writes() -> bool:
+                coordinator.records.get("key")
+                return int(info(own, "errorstats").get("errorstat_OOM", "count=0").removeprefix("count=")) >= 16
+
+            eventually(has_refused_many_writes, 30)
+            own.execute("CONFIG", "SET", "maxmemory", 0)
+            for write in writes:
+                write.result()
+    logs.flush(30)
+    events = [message.split()[0] for message in caplog.messages if "reachable" in message]
+    assert events == ["store.unreachable", "store.reachable"]
 
 
 def test_key_of_another_type_is_refused_and_left_alone(server: Redis) -> None:

@@ -113,6 +113,8 @@ class StoreLoop(CallLoop):
         self._listener: DaemonThread | None = None
         self._error = ""
         self._failures = 0
+        self._has_logged_outage = False
+        self._log_throttle = logs.LogThrottle(env.clock)
         self._catch_up_scheduled = False
 
     @property
@@ -229,8 +231,9 @@ class StoreLoop(CallLoop):
 
     def _report(self, outage: CoordinationError | None) -> None:
         if outage is None:
-            if self._failures > 1:
+            if self._has_logged_outage:
                 logger.info("store.reachable store=%s", self.target.shown)
+            self._has_logged_outage = False
             self._error = ""
             self._failures = 0
             return
@@ -238,7 +241,11 @@ class StoreLoop(CallLoop):
             self._error = outage.detail
         self._failures += 1
         # A single failure is normal when an idle connection has been dropped, so only the second one is logged.
-        if self._failures == 2 and not self.stopped:
+        if self._failures < 2 or self._has_logged_outage or self.stopped:
+            return
+        # A store that is full or read-only seems to recover with every read.
+        if self._log_throttle.should_log((outage.detail,)):
+            self._has_logged_outage = True
             logger.warning("store.unreachable store=%s error=%s", self.target.shown, outage.detail)
 
     def _trim(self) -> None:
