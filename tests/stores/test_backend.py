@@ -25,6 +25,7 @@ from tenure.stores.rules.bodies import NameBody, StoredWaiter
 from tenure.stores.rules.documents import NUMBERS_PER_S, Draft
 from tenure.stores.rules.names import EVENTS_KEPT
 from tenure.stores.runner import StoreLoop
+from tenure.stores.tasks import RETRY_MIN_S
 from tenure.types import Extended, LeaseEvent, NotHeld, WatchGap
 from tests.electors.support_forms import failing
 from tests.formats.store_samples import with_new_fields
@@ -43,6 +44,25 @@ def test_acquire_survives_lost_response(coordinator: tenure.Coordinator, monkeyp
 
 
 @pytest.mark.shows("I8")
+@pytest.mark.shows("T10")
+def test_retries_of_a_refused_write_back_off_although_reads_succeed(
+    coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    swap, refused_at = MemoryStore.swap, list[float]()
+
+    def refuse_at_first(store: MemoryStore, key: str, version: Any, *rest: Any) -> Any:
+        if key.endswith("job") and store.read(key, 30).version == version and len(refused_at) < 7:
+            refused_at.append(time.monotonic())
+            raise tenure.Unavailable("the store is full")
+        return swap(store, key, version, *rest)
+
+    held(coordinator).release()
+    monkeypatch.setattr(MemoryStore, "swap", refuse_at_first)
+    held(coordinator)
+    # The pause has doubled five times, and jitter takes up to half of it.
+    assert refused_at[-1] - refused_at[-2] > 15 * RETRY_MIN_S
+
+
 def test_renewed_deadline_counts_from_when_the_renewal_was_sent(
     coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -105,6 +105,7 @@ class Task(Awaited, Generic[T]):
     _pending: Sequence[PendingRequest] = ()
     _timer: Timer | None = None
     _retry_s = RETRY_MIN_S
+    _last_failure_was_a_write = False
     _key_lock: WaitQueue | None = None
     _admissions: tuple[WaitQueue, ...] = ()
     _listens: tuple[str, str] | None = None
@@ -172,7 +173,10 @@ class Task(Awaited, Generic[T]):
             pending.sent = answer.applied == "unknown"
             self._failed(answer)
             return
-        self._retry_s = RETRY_MIN_S
+        # A store that is full or read-only still answers the read, or the outdated swap, with which a retry begins.
+        has_written = isinstance(pending.request, Swap) and answer[0]
+        if has_written or not self._last_failure_was_a_write:
+            self._retry_s = RETRY_MIN_S
         if isinstance(pending.request, Swap) and pending is self._pending[0]:
             self.retrying = not answer[0]
         if self._key_lock is not None:
@@ -261,6 +265,7 @@ class Task(Awaited, Generic[T]):
     def _failed(self, error: CoordinationError | None) -> None:
         """Retry or fail after a request has failed. ``error`` is None if the request timed out."""
         self.outcome_unknown |= self._swapping()
+        self._last_failure_was_a_write = any(isinstance(pending.request, Swap) for pending in self._pending)
         self._clear()
         self._drop_rule()
         loop = self._loop
