@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import queue
 from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, Final, TypeVar
 from weakref import WeakSet
@@ -29,7 +28,7 @@ from tenure.runtime import logs
 from tenure.runtime.address import Address
 from tenure.runtime.env import LoopEnv, Timer
 from tenure.runtime.forks import exit_forked_child, release_connection_after_fork
-from tenure.runtime.threads import DaemonThread, call_user_code
+from tenure.runtime.threads import DaemonThread, SimpleQueue, call_user_code
 
 T = TypeVar("T")
 
@@ -69,7 +68,7 @@ class RealEnv(LoopEnv):
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         super().__init__(loop)
-        self._jobs: dict[str, queue.SimpleQueue[Callable[[], None] | None]] = {}
+        self._jobs: dict[str, SimpleQueue[Callable[[], None] | None]] = {}
         self._sync_threads: WeakSet[_SyncThread] = WeakSet()
         self._resolver = Resolver()
         self._tls_threads = TlsThreads(loop)
@@ -217,7 +216,7 @@ class RealEnv(LoopEnv):
         """Run ``work`` on the named thread, which starts with its first job and stops on ``close``."""
         jobs = self._jobs.get(name)
         if jobs is None:
-            jobs = queue.SimpleQueue()
+            jobs = SimpleQueue()
             try:
                 DaemonThread(name, self._run_jobs, jobs).start()
             except RuntimeError as error:
@@ -239,7 +238,7 @@ class RealEnv(LoopEnv):
         jobs.put(job)
 
     @staticmethod
-    def _run_jobs(jobs: queue.SimpleQueue[Callable[[], None] | None]) -> None:
+    def _run_jobs(jobs: SimpleQueue[Callable[[], None] | None]) -> None:
         logs.log_in_background()
         while (job := jobs.get()) is not None:
             job()

@@ -13,13 +13,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import queue
 from collections.abc import Callable
 from typing import Final
 
 from tenure.runtime.env import boot_clock
 from tenure.runtime.forks import delaying_forks
-from tenure.runtime.threads import DaemonThread
+from tenure.runtime.threads import DaemonThread, SimpleQueue
 
 THREADS_MAX: Final = 8
 # An honest step takes milliseconds. A stranger must not be able to delay a fork for as long as it likes.
@@ -54,7 +53,7 @@ class TlsThreads:
         self._loop = loop
         self._waiting: dict[str, dict[_Step, None]] = {}
         self._busy_addresses: set[str] = set()
-        self._started_steps: queue.SimpleQueue[_Step | None] = queue.SimpleQueue()
+        self._started_steps: SimpleQueue[_Step | None] = SimpleQueue()
         self._threads: list[DaemonThread] = []
 
     def submit(self, address: str, work: Callable[[], object], done: Callable[[BaseException | None], None]) -> _Step:

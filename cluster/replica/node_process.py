@@ -13,7 +13,6 @@ import dataclasses
 import json
 import logging
 import os
-import queue
 import signal
 import socket
 import subprocess
@@ -40,6 +39,7 @@ from tenure.runtime.errors import CoordinationError, UsageError
 from tenure.runtime.forks import release_connection_after_fork
 from tenure.runtime.masking import describe
 from tenure.runtime.text import program, set_program
+from tenure.runtime.threads import SimpleQueue
 
 PARENT_CHECK_S: Final = 0.25
 EXIT_TIMEOUT_S: Final = 1.5
@@ -218,7 +218,7 @@ class _Child(logging.Handler):
         self._channel = _Channel(self._receive)
         self._wakeup = Wakeup(env)
         self._received: dict[str, tuple[Any, ...]] = {}
-        self._discovered: queue.SimpleQueue[tuple[Any, ...]] = queue.SimpleQueue()
+        self._discovered: SimpleQueue[tuple[Any, ...]] = SimpleQueue()
 
     def emit(self, record: logging.LogRecord) -> None:
         with contextlib.suppress(RuntimeError):

@@ -86,6 +86,7 @@ def serve(*services: Closeable) -> None:
         if each.is_async:
             raise UsageError(f"{type(each.target).__name__} needs an event loop", "await tenure.aio.serve(…) instead")
     # SimpleQueue.put is safe to call from a signal handler, whereas Event.set takes a lock and could deadlock.
+    # gevent's replacement is welcome here, because it lets the main thread's greenlets run.
     signals: queue.SimpleQueue[None] = queue.SimpleQueue()
     group = ServiceGroup()
     request_stop = functools.partial(signals.put, None)

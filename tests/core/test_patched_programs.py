@@ -41,6 +41,30 @@ def test_green_threads_are_rejected(package: str, patch: str, after_import: bool
     assert "gthread" in out
 
 
+@pytest.mark.parametrize("after_import", [False, True])
+def test_threads_of_tenure_work_under_gevent_without_green_threads(after_import: bool) -> None:
+    if importlib.util.find_spec("gevent") is None:
+        pytest.skip("gevent is not installed")
+    patch = "import gevent.monkey; gevent.monkey.patch_all(thread=False)"
+    program = """
+import logging, tempfile
+from tenure.cli.child_process import free_ports
+logging.basicConfig(level="INFO", stream=sys.stdout)
+ran = threading.Semaphore(0)
+with tempfile.TemporaryDirectory() as directory, tenure.join(
+    f"127.0.0.1:{free_ports(1)[0]}", single=True, data_dir=directory, secret="a-value-of-enough-bytes"
+) as coordinator:
+    with tenure.job(coordinator, "work")(lambda run: ran.release()) as job:
+        for number in "123":
+            job.submit(number)
+            assert ran.acquire(timeout=30)
+    with tenure.Lock(coordinator, "order"):
+        print("locked")
+"""
+    status, out, err, _ = run(patch + program, within_s=60) if after_import else run(program, within_s=60, first=patch)
+    assert (status, "locked" in out, "Traceback" in out + err) == (0, True, False), out + err
+
+
 def test_monkey_patched_selectors_are_rejected_without_uvloop() -> None:
     patch = """
 import selectors

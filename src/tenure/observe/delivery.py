@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import atexit
 import functools
-import queue
 import threading
 import weakref
 from collections.abc import Callable
@@ -17,7 +16,7 @@ from tenure.runtime import logs
 from tenure.runtime.env import boot_clock
 from tenure.runtime.forks import PerProcess
 from tenure.runtime.io_thread import threads_stopped
-from tenure.runtime.threads import DaemonThread, call_user_code
+from tenure.runtime.threads import DaemonThread, SimpleQueue, call_user_code
 
 logger = logs.Logger(__name__)
 
@@ -99,7 +98,7 @@ class _Feed:
     """The per-process part of a ``DeliveryQueue``: its pending entries and its thread."""
 
     def __init__(self, log_prefix: str, deliver: Callable[[list[Any]], object], on_close: Callable[[], object]) -> None:
-        self.entries: queue.SimpleQueue[tuple[object, Any] | threading.Event | _Stop] = queue.SimpleQueue()
+        self.entries: SimpleQueue[tuple[object, Any] | threading.Event | _Stop] = SimpleQueue()
         self.done = threading.Event()
         self.thread = DaemonThread(f"tenure-{log_prefix}", _serve, self.entries, deliver, on_close, self.done)
         self.thread.start()
@@ -107,7 +106,7 @@ class _Feed:
 
 
 def _serve(
-    queue_: queue.SimpleQueue[Any],
+    queue_: SimpleQueue[Any],
     deliver: Callable[[list[Any]], object],
     on_close: Callable[[], object],
     done: threading.Event,

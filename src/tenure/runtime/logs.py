@@ -10,7 +10,6 @@ import atexit
 import contextlib
 import itertools
 import logging
-import queue
 import re
 import threading
 import traceback
@@ -21,7 +20,7 @@ from typing import Final
 from tenure.runtime.errors import OUTAGE
 from tenure.runtime.forks import PerProcess
 from tenure.runtime.masking import describe, error_text
-from tenure.runtime.threads import DaemonThread
+from tenure.runtime.threads import DaemonThread, SimpleQueue
 
 QUEUED_MAX: Final = 10_000
 EXIT_S: Final = 1.5
@@ -173,7 +172,7 @@ class BackgroundThread:
         self._name = name
         self._max_queued = max_queued
         self._report = report
-        self._calls: queue.SimpleQueue[Callable[[], object] | threading.Event] = queue.SimpleQueue()
+        self._calls: SimpleQueue[Callable[[], object] | threading.Event] = SimpleQueue()
         self._starting = threading.RLock()
         self._thread: threading.Thread | None = None
         self._dropped = 0

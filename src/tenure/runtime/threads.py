@@ -9,6 +9,9 @@ from __future__ import annotations
 import signal
 import threading
 
+# gevent replaces the class in ``queue`` with one that fails between threads, even if it leaves threads unpatched.
+from _queue import SimpleQueue as SimpleQueue
+
 # The wrapper in ``signal`` converts each mask to enum members, which takes far longer than the system call.
 from _signal import pthread_sigmask  # type: ignore[import-not-found]
 from collections.abc import Callable, Set
