@@ -151,6 +151,21 @@ def test_listener_does_not_take_the_last_connection(
         assert lease.release()
 
 
+@pytest.mark.shows("T8")
+@pytest.mark.campaign
+def test_requests_that_each_connect_for_a_lock_do_not_use_up_the_connections(url: str) -> None:
+    """The server accepts 100 connections. The program neither closes a coordinator nor collects its garbage."""
+    program = f"""
+import tenure
+for _ in range(150):
+    with tenure.Lock(tenure.connect({url!r}, timeout=30), "order"):
+        pass
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    assert "too many clients" not in done.stderr
+
+
 def test_warns_if_publication_covers_new_tables(url: str, caplog: pytest.LogCaptureFixture) -> None:
     with psycopg.connect(url, autocommit=True) as administrator:
         administrator.execute("CREATE PUBLICATION everything FOR ALL TABLES")
