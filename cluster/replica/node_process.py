@@ -132,6 +132,11 @@ class ChildRunner:
 
     async def start(self) -> None:
         """Raises the errors of ``Replica.start``, or CoordinationError if the process cannot be started."""
+        if subprocess.Popen.__module__.startswith("gevent."):
+            raise UsageError(
+                "node_process=True does not work with gevent, which can start processes only on the main thread",
+                "leave out node_process, or run a node beside the program and use tenure.connect",
+            )
         command = [_interpreter(), "-c", _PROGRAM, "tenure-node", *sys.path]
         ours, theirs = socket.socketpair()
         try:

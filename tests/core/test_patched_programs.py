@@ -65,6 +65,17 @@ with tempfile.TemporaryDirectory() as directory, tenure.join(
     assert (status, "locked" in out, "Traceback" in out + err) == (0, True, False), out + err
 
 
+def test_node_process_is_rejected_under_gevent() -> None:
+    if importlib.util.find_spec("gevent") is None:
+        pytest.skip("gevent is not installed")
+    program = """
+from tenure.cli.child_process import free_ports
+tenure.join(f"127.0.0.1:{free_ports(1)[0]}", single=True, ephemeral=True, node_process=True)
+"""
+    _, _, err, _ = run(program, first="import gevent.monkey; gevent.monkey.patch_all(thread=False)")
+    assert "UsageError: node_process=True does not work with gevent" in err
+
+
 def test_monkey_patched_selectors_are_rejected_without_uvloop() -> None:
     patch = """
 import selectors
