@@ -53,7 +53,7 @@ jobs:
         with:
           init-shell: none
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: echo "$REQUIRED_STORES" | xargs .ci/install-tools /opt/tools faults cron browser && echo /opt/tools/bin >>"$GITHUB_PATH"
+      - run: echo "$REQUIRED_STORES" | xargs .ci/install-tools /opt/tools faults cron browser prometheus haproxy && echo /opt/tools/bin >>"$GITHUB_PATH"
       - if: matrix.part == 'arm'
         run: .ci/install-tools /opt/tools arm
       - run: python -m pip install tox
