@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import signal
 import urllib.request
@@ -18,9 +17,7 @@ from tests.docs.support_terminals import (
     Terminal,
     as_replica,
     create_credentials,
-    needs,
     the_one_of,
-    wait_for_more,
 )
 from tests.support import eventually
 from tests.support.nodes import free_ports
@@ -30,6 +27,11 @@ EXAMPLES = examples("docs/daemon.md")
 SHOP = "def consume_batch():\n    print('a batch', flush=True)\n"
 SHOPS = {"blocking": SHOP, "asyncio": f"async {SHOP}"}
 NUMBERS = (1, 2, 3)
+USES_TENURE = """#!/usr/bin/env python
+import signal, tenure
+print("sees a leader:", tenure.{opens}.state("consumer").leader is not None, flush=True)
+signal.pause()
+"""
 
 
 @pytest.fixture
@@ -114,19 +116,16 @@ def test_health_reports_a_command_that_keeps_exiting(tmp_path: Path, status: int
         assert replica.process.poll() is None
 
 
+def test_program_shares_the_node_through_its_variables(reader: Reader) -> None:
+    reader.save("consume", USES_TENURE.format(opens="join()"))
+    variables = "TENURE_LISTEN=127.0.0.1:7101 TENURE_SINGLE=1 TENURE_SECRET_FILE=shop.secret"
+    the_one_of([reader.start(f"exec env {variables} tenure run consumer -- ./consume")], "sees a leader: True")
+
+
 @pytest.mark.campaign
-def test_printed_check_replaces_a_program_that_hangs(tmp_path: Path) -> None:
-    needs("curl")
-    script = typed("docs/daemon.md", "curl").replace("8080/health", "7101/")
-    with Reader(tmp_path, TENURE_CONNECT="sqlite:///tenure.db") as reader:
-        reader.save("consume", "#!/bin/sh\necho $$ > pid\nexec python -m http.server --bind 127.0.0.1 7101\n")
-        script = script.replace("sleep 30", "until curl -s 127.0.0.1:7101 >/dev/null; do sleep 0.1; done")
-        reader.save("checked", script.replace("sleep 5", "sleep 0.1").replace("5 --retry 2", "4"))
-        replica = reader.start("exec tenure run consumer -- ./checked")
-        eventually(lambda: replica.printed().count("GET /") > 2, 60.0, "the program passes its checks")
-        os.kill(int((tmp_path / "pid").read_text()), signal.SIGSTOP)
-        the_one_of([replica], "exited with status 137")
-        wait_for_more(replica, "GET /")
+def test_program_can_have_a_backend_of_its_own(reader: Reader) -> None:
+    reader.save("consume", USES_TENURE.format(opens="connect('sqlite:///own.db')"))
+    the_one_of(start_replicas(reader, typed("docs/daemon.md", "env -u")), "sees a leader: False")
 
 
 def test_manifests_are_those_of_the_guide_without_its_web_server() -> None:
