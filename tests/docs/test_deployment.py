@@ -16,6 +16,7 @@ import pytest
 
 from tenure.cli.group.node import read_config
 from tenure.cli.main import actions_of, make_parser
+from tenure.cluster.protocol.limits import DESCRIPTORS_WANTED
 from tests.cli.support_cli import environ
 from tests.docs.markdown import at_ports, typed
 from tests.docs.support_deployment import documents, variables
@@ -105,6 +106,12 @@ def test_systemd_accepts_the_unit(name: str, tmp_path: Path) -> None:
         ["systemd-analyze", "verify", unit], capture_output=True, text=True, timeout=60, check=False
     )
     assert (result.returncode, result.stderr) == (0, "")
+
+
+@pytest.mark.parametrize("name", ["embedded/shop", "daemon/consumer", "systemd/tenure"])
+def test_unit_of_a_node_allows_the_open_files_that_doctor_asks_for(name: str) -> None:
+    (soft,) = re.findall(r"(?m)^LimitNOFILE=(\d+)", read(f"deploy/{name}.service"))
+    assert int(soft) >= DESCRIPTORS_WANTED
 
 
 def test_kubernetes_manifests_are_consistent() -> None:
