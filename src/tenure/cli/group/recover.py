@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from tenure._options import Parser
 from tenure._settings import CONNECT, DISCOVER, JSON, SECRET_FILE, TIMEOUT, TLS, Option
 from tenure.cli.group import recover_running
+from tenure.cli.group.owner import Owner, acting_as, owner_of
 from tenure.cli.group.snapshot import GROUP, describe_new_group, directory_of, disk_env, emit_new_group, members_of
 from tenure.cli.output import emit, emit_json
 from tenure.cluster.platform.files import (
@@ -46,7 +47,8 @@ With --listen, it converts the data directory of a stopped node into the first n
 group, which consists of this node alone (--single) or of the nodes in --peers. Run it without --yes
 on every survivor first, then recover the one with the highest (term, index). The old directory is
 kept with the suffix '.before-recover'. With --peers you also need --save, which writes a backup.
-Run 'snapshot restore' with it for each of the other nodes, and then start all nodes.
+Run 'snapshot restore' with it for each of the other nodes, and then start all nodes. If root runs
+this command, the new directory gets the owner of the old one.
 
 If none of these three options is on the command line, TENURE_CONNECT or TENURE_DISCOVER takes
 precedence over TENURE_LISTEN.
@@ -117,22 +119,44 @@ def _recover_stopped_node(args: argparse.Namespace) -> int:
     from tenure.cluster.storage.storage import open_disk
 
     me, members = members_of(args)
+    owner = owner_of(directory_of(args, me))
     directory = resolved_path(directory_of(args, me))
+    renamer = None if _only_root_can_rename(directory, owner) else owner
     _check(args, directory, members)
+    if args.yes:
+        with acting_as(renamer):
+            check_renamable(directory)
     with disk_env() as env:
         # Keep the directory locked throughout, so that no node can start and write to it.
-        disk = open_disk(env, directory)
+        with acting_as(owner):
+            disk = open_disk(env, directory)
         try:
-            survivor = directories.read_surviving_data(env, disk, directory, me)
+            with acting_as(owner):
+                survivor = directories.read_surviving_data(env, disk, directory, me)
             state = new_group_state(survivor.backup, members, round(args.longest_lease * 1000))
             if args.yes:
                 _save(args, survivor)
-                directories.write_directory(env, directory + RECOVERED_SUFFIX, state)
-                replace(directory)
+                recovered = directory + RECOVERED_SUFFIX
+                if owner is not None and renamer is None:
+                    os.mkdir(recovered, 0o700)
+                    os.chown(recovered, owner.uid, owner.gid, follow_symlinks=False)
+                with acting_as(owner):
+                    directories.write_directory(env, recovered, state)
+                with acting_as(renamer):
+                    replace(directory)
         finally:
             disk.close()
     _report(args, survivor, state, directory)
     return 0
+
+
+def _only_root_can_rename(directory: str, owner: Owner | None) -> bool:
+    """Return whether the owner's directory is in one of root's, such as /var/lib, where the owner can plant nothing."""
+    parent = os.path.dirname(directory)
+    if owner is None or owner_of(parent) is not None or owner_of(directory) != owner:
+        return False
+    with acting_as(owner):
+        return not os.access(parent, os.W_OK, effective_ids=True)
 
 
 def _check(args: argparse.Namespace, directory: str, members: list[str]) -> None:
@@ -154,8 +178,6 @@ def _check(args: argparse.Namespace, directory: str, members: list[str]) -> None
         )
     if args.save and os.path.exists(args.save):
         raise UsageError(f"{args.save} already exists", "pass a different file to --save")
-    if args.yes:
-        check_renamable(directory)
 
 
 def _save(args: argparse.Namespace, survivor: SurvivingData) -> None:

@@ -17,6 +17,7 @@ from tenure._options import Parser
 from tenure._settings import CLIENT, DISCOVER, JSON, LOG_FORMAT, Option, address, addresses, log_level, seconds
 from tenure.cli.action import Action
 from tenure.cli.group.access import open_group
+from tenure.cli.group.owner import acting_as, owner_of
 from tenure.cli.output import duration, emit, emit_json
 from tenure.runtime.errors import UsageError
 from tenure.runtime.text import program
@@ -202,7 +203,7 @@ def _restore(args: argparse.Namespace) -> int:
     directory = directory_of(args, me)
     backup, _ = _read(args.file)
     state = new_group_state(backup, members, round(args.longest_lease * 1000))
-    with disk_env() as env:
+    with disk_env() as env, acting_as(owner_of(directory)):
         directories.write_directory(env, directory, state)
     described = describe_new_group(state, directory)
     if args.json:
@@ -222,7 +223,7 @@ def _restore_for_recovery(args: argparse.Namespace) -> int:
     backup, _ = _read(args.file)
     state = new_group_state(backup, [me], round(args.longest_lease * 1000))
     state = replace(state, cluster_id=load(backup.state, args.file).cluster_id or state.cluster_id)
-    with disk_env() as env:
+    with disk_env() as env, acting_as(owner_of(directory)):
         directories.write_directory(env, directory, state)
     following = f"start all replicas, then run: {program()} recover --discover {','.join(args.discover)} --yes"
     if args.json:
@@ -277,6 +278,9 @@ the replicas, and run 'recover --connect', which creates the new group from that
 
 The directory must be empty or not exist. Shut down all nodes of the old group permanently first,
 because they would otherwise keep granting leases.
+
+If root runs this command, the files get the owner of the directory, or of its nearest parent that
+exists. That user does not have to be able to read FILE.
 
 Leases and sessions in the backup are not restored. Because earlier holders may still be running,
 the new group grants no leases until the longest lease time ever used has passed. If you started
