@@ -26,19 +26,16 @@ class Replicas:
 
     def __init__(self, fleet: Fleet) -> None:
         self._fleet = fleet
-        self._turns = itertools.cycle([self._join(f"replica-{number}") for number in range(3)])
-
-    def _join(self, node_id: str) -> tuple[tenure.Coordinator, ElectionReporter]:
-        process = self._fleet.process(node_id)
-        return process, ElectionReporter(process, "consumer", "command", tenure.ElectionOptions(lease_time=10))
+        self._turns = itertools.cycle([Replica(fleet, f"replica-{number}") for number in range(3)])
 
     def run(self, seconds: float, outcome: Outcome = Outcome.FAILED, *, starting_s: float = 0) -> list[list[str]]:
         """Run the command on the next replica, and return the problems at each step.
 
         With ``starting_s``, it has a health check, which first passes after that time.
         """
-        process, reporter = next(self._turns)
-        lease = process.acquire("consumer", lease_time=3600)
+        replica = next(self._turns)
+        reporter = replica.reporter
+        lease = replica.process.acquire("consumer", lease_time=3600)
         assert lease is not None
         reporter.elected(lease)
         seen = []
@@ -169,25 +166,12 @@ def test_takeover_after_a_recovery_does_not_bring_the_problem_back(fleet: Fleet,
 
 @pytest.mark.parametrize("broken_slots", [0, 1])
 def test_slots_recover_as_soon_as_a_single_command_does(fleet: Fleet, broken_slots: int) -> None:
-    options = tenure.ElectionOptions(lease_time=10, max_leaders=2)
-    processes = [fleet.process(f"replica-{number}") for number in range(2)]
-    reporters = [ElectionReporter(each, "consumer", "command", options) for each in processes]
-
-    def start(number: int, *, fails: bool) -> None:
-        lease = processes[number].acquire("consumer", lease_time=3600, max_leaders=2)
-        assert lease is not None
-        reporters[number].elected(lease)
-        fleet.advance(2)
-        if fails:
-            reporters[number].ended(lease, Outcome.FAILED, ChildProcessError(FAILURE))
-            lease.release(Outcome.FAILED)
-            fleet.advance(2)
-
-    for number in (0, 1) * 3:
-        start(number, fails=True)
+    replicas = [Replica(fleet, f"replica-{number}", slots=2) for number in range(2)]
+    for replica in replicas * 3:
+        replica.start().end()
     assert fleet.problems() == FAILING
-    for number in range(broken_slots, 2):
-        start(number, fails=False)
+    for replica in replicas[broken_slots:]:
+        replica.start()
     fleet.advance(STABLE_S + STEP_S)
     assert fleet.problems() == FAILING * broken_slots
 

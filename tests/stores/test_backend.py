@@ -43,7 +43,6 @@ def test_acquire_survives_lost_response(coordinator: tenure.Coordinator, monkeyp
     assert [period.token for period in coordinator.lease_history("job")] == [lease.token]
 
 
-@pytest.mark.shows("I8")
 @pytest.mark.shows("T10")
 def test_retries_of_a_refused_write_back_off_although_reads_succeed(
     coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
@@ -63,6 +62,7 @@ def test_retries_of_a_refused_write_back_off_although_reads_succeed(
     assert refused_at[-1] - refused_at[-2] > 15 * RETRY_MIN_S
 
 
+@pytest.mark.shows("I8")
 def test_renewed_deadline_counts_from_when_the_renewal_was_sent(
     coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -66,9 +66,7 @@ class Candidacy:
         """Like ``run_guarded``, but also stop the command for a better candidate, or at an operator's request."""
 
         async def yield_when(due: Callable[[], Awaitable[bool]], reason: str) -> None:
-            if await due() and not (
-                command.yielded or command.unhealthy or command.succeeded.done() or command.interrupted
-            ):
+            if await due() and not (command.stopping.is_set() or command.interrupted):
                 command.yielded = True
                 report_problem(f"{reason} the lease {lease.name!r}", "terminating the command")
                 command.stop(signal.SIGTERM)

@@ -259,14 +259,14 @@ class State:
         return self.phase >= GuardPhase.GRACEFUL
 
     @property
-    def spares_session(self) -> bool:
-        """Whether the session is not signaled for now, because the command runs and has a stop signal of its own."""
+    def uses_own_signal(self) -> bool:
+        """Whether the command is running and has a stop signal of its own. Until it exits, only it is signaled."""
         return self.stop_signal != signal.SIGTERM and self.code is None
 
     @property
     def has_asked_to_stop(self) -> bool:
         """Whether ``terminate_at`` has nothing to add to the signals that were already sent."""
-        return self.phase >= GuardPhase.TERMINATING or (self.ending and self.spares_session)
+        return self.phase >= GuardPhase.TERMINATING or (self.ending and self.uses_own_signal)
 
     @property
     def terminate_at(self) -> float:
@@ -425,7 +425,7 @@ class Guard:
             # Python ignores these two signals, and the command would inherit that setting.
             signal.signal(signal.SIGPIPE, signal.SIG_DFL)
             signal.signal(signal.SIGXFSZ, signal.SIG_DFL)
-            if self.state.spares_session:
+            if self.state.uses_own_signal:
                 # A shell starts its background jobs with SIGINT and SIGQUIT ignored, which many programs then respect.
                 signal.signal(self.state.stop_signal, signal.SIG_DFL)
             prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
@@ -567,7 +567,7 @@ class Guard:
             elif word == b"signal":
                 self._keyboard_interrupt |= int(value) in (signal.SIGINT, signal.SIGQUIT)
                 self._send(int(value))
-            elif word == b"stop" and self.command_only and not self.state.spares_session:
+            elif word == b"stop" and self.command_only and not self.state.uses_own_signal:
                 self._stop(int(value), "signal")
             elif word in (b"stop", b"end"):
                 self._end(int(value), "signal")
@@ -579,8 +579,8 @@ class Guard:
         self._advance(GuardPhase.GRACEFUL, why)
 
     def _end(self, number: int, why: str) -> None:
-        """Signal the whole session unless it is spared, and start the grace period unless it has already started."""
-        if self.state.spares_session:
+        """Signal the whole session, and start the grace period unless it has already started."""
+        if self.state.uses_own_signal:
             if not self.state.ending:
                 self._stop(self.state.stop_signal, why)
             return

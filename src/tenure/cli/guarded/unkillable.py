@@ -37,4 +37,4 @@ async def watch_for_unkillable(command: GuardedCommand, lease: AsyncLease, obser
     process = max(lasting)
     risk = "tenure is not permitted to kill this process, so two copies could work at once"
     logger.warning("command.unkillable name=%s pid=%d hint=%s; %s", lease.name, process, risk, _REMEDY)
-    observer.unkillable(f"Its command started process {process}, but {risk}. To fix that, {_REMEDY}.")
+    observer.notice(f"Its command started process {process}, but {risk}. To fix that, {_REMEDY}.", topic="unkillable")
