@@ -134,6 +134,7 @@ def group_facts(discovered: DiscoveredGroup, leader: NodeStatus | None) -> Group
         awaited=() if leader else tuple(voter for voter in voters if not logged.get(voter)),
         leaderless_s=None if leader else _leaderless_s(nodes),
         silent_s={} if leader is None else {address: ms / 1000 for address, ms in leader.silent_ms.items()},
+        stalled_s={} if leader is None else {address: ms / 1000 for address, ms in leader.stalled_ms.items()},
         refusals=status.peer_refusals,
         locked_out={address: str(error) for address, error in discovered.refusals.items()},
         tls_failures={

@@ -23,6 +23,8 @@ from tenure.core.values import (
 
 # A member that has been silent for this many minimum election timeouts is not counted on, even if it is connected.
 SILENT_ELECTION_TIMEOUTS: Final = 4
+# A member that responds, but has stored nothing of what it lacks for this long, cannot stand in for another.
+STALLED_MS: Final = 5000
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,7 +167,8 @@ def is_responsive(status: NodeStatus, member: MemberStatus) -> bool:
 def _tolerated_failures(status: NodeStatus) -> int:
     voters = [row for row in status.members if row.is_member]
     # Only the leader knows that a member is still catching up. The other nodes report None.
-    working = sum(is_responsive(status, row) and row.voter is not False for row in voters)
+    responsive = [row for row in voters if is_responsive(status, row) and row.voter is not False]
+    working = sum(status.stalled_ms.get(row.node_id, 0) <= STALLED_MS for row in responsive)
     return max(0, working - (len(voters) // 2 + 1))
 
 

@@ -139,6 +139,7 @@ class NodeStatus(NamedTuple):
         replicas: all addresses at which the replica knows or expects other replicas.
         non_members: in a static group's reply to REPLICAS, the other replicas that report to the leader.
         silent_ms: on the leader, how long each other member has not responded.
+        stalled_ms: on the leader, how long each other member has lacked committed entries without storing any.
         peer_refusals: for each peer whose last handshake was refused by either side, the reason and the remedy.
         clock_ahead_s: how far the node's wall clock is ahead of the asker's. ``ask_nodes`` sets this.
     """
@@ -207,6 +208,7 @@ class NodeStatus(NamedTuple):
     non_members: tuple[str, ...] = ()
     changes: tuple[tuple[int, str, str], ...] = ()
     silent_ms: Mapping[str, int] = {}
+    stalled_ms: Mapping[str, int] = {}
     peer_refusals: Mapping[str, str] = {}
     leaderless_ms: int = 0
     replace_after_ms: int = 0

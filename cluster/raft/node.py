@@ -28,6 +28,7 @@ from tenure.cluster.raft.pysyncobj_engine import CANDIDATE, LEADER, PysyncobjEng
 from tenure.cluster.raft.raft_log import RaftLog
 from tenure.cluster.raft.runtime import DISK_FAILED, Runtime
 from tenure.cluster.raft.snapshots import Compaction, SnapshotReceiver, SnapshotSender
+from tenure.cluster.raft.stalls import Sample
 from tenure.cluster.storage import Storage
 from tenure.runtime import logs
 from tenure.runtime.env import Timer
@@ -393,6 +394,15 @@ class RaftNode:
         peer = self._members.peers[name]
         since = self._leader.leading_since if peer.connected else peer.lost_at
         return self._runtime.clock() - (peer.answered if peer.answered > -inf else since)
+
+    def stalled_s(self, name: str) -> float:
+        """On the leader, return how long a member has not kept up. Each call takes a sample, so call it regularly."""
+        peer = self._members.peers[name]
+        now = self._runtime.clock()
+        stored = max(peer.match, peer.had)
+        received = 0 if peer.transfer is None else peer.transfer.had
+        lacks_entries = stored < self._log.commit_index
+        return peer.stall.measure(Sample(now, now - self.silent_s(name), stored, lacks_entries, received))
 
     def leaderless_s(self) -> float:
         """Return how long this node has not known a leader."""

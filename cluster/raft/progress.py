@@ -10,6 +10,7 @@ from math import inf
 from tenure.cluster._peer import PeerFields, SendingClockFields
 from tenure.cluster.platform.ports import Hello
 from tenure.cluster.raft.pysyncobj_engine import Member
+from tenure.cluster.raft.stalls import Stall
 from tenure.cluster.storage.snapshots import SnapshotBlock, StoredSnapshot
 
 
@@ -65,9 +66,10 @@ class Peer(PeerFields):
         restarted: when replication was last rewound after a rejection. Rejections of older appends are ignored.
         transfer: the snapshot transfer in progress, if any.
         admission: the index that the peer must reach to join, or 0 if none was set for this connection and term.
+        stall: measures how long the peer has not kept up.
     """
 
-    __slots__ = ("admission", "had", "hello", "loading", "lost_at", "restarted")
+    __slots__ = ("admission", "had", "hello", "loading", "lost_at", "restarted", "stall")
 
     def __init__(self, peer_id: str) -> None:
         self.id = peer_id
@@ -83,6 +85,7 @@ class Peer(PeerFields):
     def begin(self, last_index: int) -> None:
         """Reset all progress, because this node became the leader or the peer is new or has lost its data."""
         self.match = self.had = 0
+        self.stall = Stall()
         self.voter = False
         self.answered = -inf
         self.next = last_index + 1

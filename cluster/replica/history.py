@@ -35,7 +35,7 @@ class VoterHistory:
 
 
 async def report_absences(env: Env, running: Callable[[], Awaitable[Node]], limit_s: float) -> None:
-    """On the leader, log the members that have been silent for ``limit_s``, and their return. Runs until cancelled."""
+    """On the leader, log the members that have not kept up for ``limit_s``, and their return. Runs until cancelled."""
     missing: set[str] = set()
     while True:
         await sleep(env, limit_s / CHECKS_PER_LIMIT)
@@ -46,13 +46,14 @@ async def report_absences(env: Env, running: Callable[[], Awaitable[Node]], limi
         status = raft.status()
         members = status.voting_members
         allowed_s = limit_s + REMOVAL_S if status.voters else limit_s
-        silent_s = {member: raft.silent_s(member) for member in members if member != raft.node_id}
-        before, missing = missing, {member for member, seconds in silent_s.items() if seconds >= allowed_s}
+        followers = [member for member in members if member != raft.node_id]
+        absent_s = {member: max(raft.silent_s(member), raft.stalled_s(member)) for member in followers}
+        before, missing = missing, {member for member, seconds in absent_s.items() if seconds >= allowed_s}
         for member in sorted(missing - before):
             logger.warning(
                 "group.member_missing member=%s seconds=%.0f missing=%d members=%d hint=the group tolerates fewer "
                 "failures until it is back or replaced",
-                member, silent_s[member], len(missing), len(members),
+                member, absent_s[member], len(missing), len(members),
             )  # fmt: skip
-        for member in sorted((before - missing) & silent_s.keys()):
+        for member in sorted((before - missing) & absent_s.keys()):
             logger.warning("group.member_back member=%s", member)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from tenure.cluster.client.rows import cluster_status
 from tenure.cluster.protocol.codec import pack, unpack
 from tenure.cluster.protocol.maps import from_map, to_map
 from tenure.cluster.protocol.status import MemberStatus, NodeStatus, Report
@@ -25,3 +26,11 @@ def test_status_survives_the_wire_and_fields_of_a_later_release_are_ignored() ->
 def test_wrong_type_at_any_depth_is_refused(fields: object) -> None:
     with pytest.raises(ValueError, match="malformed NodeStatus"):
         from_map(NodeStatus, fields)
+
+
+@pytest.mark.shows("T17")
+@pytest.mark.parametrize(("stalled_ms", "tolerates"), [(5000, 1), (5001, 0)])
+def test_a_voter_that_stores_nothing_cannot_stand_in_for_another(stalled_ms: int, tolerates: int) -> None:
+    members = tuple(MemberStatus(name, "follower", connected=True, voter=True) for name in ("a:1", "b:1", "c:1"))
+    status = NodeStatus(has_quorum=True, members=members, stalled_ms={"c:1": stalled_ms})
+    assert cluster_status(status).tolerates == tolerates

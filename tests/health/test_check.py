@@ -120,6 +120,15 @@ def test_a_silent_voter_is_a_notice_until_it_is_a_problem(silent_s: float, notic
     assert len(backend_problems(Promises("raft"), facts)) == problems
 
 
+@pytest.mark.shows("T17")
+@pytest.mark.parametrize(("stalled_s", "notices", "problems"), [(5, 0, 0), (45, 1, 0), (46, 0, 1)])
+def test_so_is_a_voter_that_responds_but_stores_nothing(stalled_s: float, notices: int, problems: int) -> None:
+    group = GroupFacts(("a:1", "b:1", "c:1"), replace_after_s=30, silent_s={"c:1": 0.1}, stalled_s={"c:1": stalled_s})
+    facts = BackendFacts(100.0, group=group)
+    assert len(backend_notices(facts)) == notices
+    assert len(backend_problems(Promises("raft"), facts)) == problems
+
+
 def test_a_refused_voter_is_not_reported_as_stopped() -> None:
     text = advice(GroupFacts(("a:1", "b:1", "c:1"), silent_s={"c:1": 999.0}, refusals={"c:1": "another secret"}))
     assert "another secret" in text

@@ -50,6 +50,7 @@ class GroupFacts:
         awaited: without a quorum, the voters whose data none of the nodes has.
         leaderless_s: how long there has been no leader, or None if there is a quorum.
         silent_s: for each voter, how long it has not responded to the leader. Empty without a quorum.
+        stalled_s: likewise, how long it has lacked committed entries without storing any.
         refusals: for each node that is running but fails the handshake, the reason and the remedy.
         locked_out: the same for each node that refuses the secret or certificate of this check.
         tls_failures: the reason, for those of them with which TLS itself fails.
@@ -66,6 +67,7 @@ class GroupFacts:
     awaited: tuple[str, ...] = ()
     leaderless_s: float | None = None
     silent_s: Mapping[str, float] = field(default_factory=dict)
+    stalled_s: Mapping[str, float] = field(default_factory=dict)
     refusals: Mapping[str, str] = field(default_factory=dict)
     locked_out: Mapping[str, str] = field(default_factory=dict)
     tls_failures: Mapping[str, str] = field(default_factory=dict)

@@ -22,9 +22,9 @@ BackendKind = Literal[
 BACKEND_KINDS: Final[tuple[BackendKind, ...]] = get_args(BackendKind)
 """All kinds of backend problem, most urgent first."""
 
-# A voter is missing once it has been silent this much longer than ``replace_after``, in which a spare would replace it.
+# A voter is missing once it has been absent this much longer than ``replace_after``, in which a spare would replace it.
 MISSING_MARGIN_S: Final = 15.0
-# Until then, it gets a notice once it has been silent for this long.
+# Until then, it gets a notice once it has been absent for this long.
 SILENT_S: Final = 5.0
 # A group that has enough spares gets this long to add each voter that it lacks.
 GROWING_S: Final = 30.0
@@ -46,6 +46,18 @@ class _Found(NamedTuple):
     message: str
     for_s: float = 0.0
     address: str = ""
+
+
+class _Absence(NamedTuple):
+    """How long a voter has been of no use. It is ``stalled`` if it has responded during that time."""
+
+    address: str
+    for_s: float
+    stalled: bool
+
+    @property
+    def text(self) -> str:
+        return f"Voter {self.address} has not {'kept up' if self.stalled else 'responded'} for {self.for_s:.0f} s"
 
 
 def unreachable(promises: Promises, error: CoordinationError, now: float) -> Problem:
@@ -74,9 +86,9 @@ def backend_notices(facts: BackendFacts) -> list[str]:
     if group is None:
         return []
     notices = [
-        f"Voter {address} has not responded for {silent_s:.0f} s. Stop no other replica until it is back or replaced."
-        for address, silent_s in group.silent_s.items()
-        if SILENT_S < silent_s <= group.replace_after_s + MISSING_MARGIN_S
+        f"{absence.text}. Stop no other replica until it is back or replaced."
+        for absence in _absences(group)
+        if SILENT_S < absence.for_s <= group.replace_after_s + MISSING_MARGIN_S
     ]
     zone = _dominant_zone(group)
     if zone and not any(_zones(group)):
@@ -180,24 +192,35 @@ def _recovery(group: GroupFacts) -> str:
     )
 
 
-def _missing_voters(group: GroupFacts) -> Iterator[_Found]:
+def _absences(group: GroupFacts) -> Iterator[_Absence]:
     for address, silent_s in group.silent_s.items():
-        if silent_s > group.replace_after_s + MISSING_MARGIN_S:
-            if refusal := group.refusals.get(address):
-                message = f"Voter {address} is running but cannot connect, so the group tolerates fewer failures"
-                yield _Found("voter_missing", f"{message}: {refusal}.", silent_s, address)
-                continue
-            if not group.wanted_voters:
-                remedy = (
-                    f"if it is permanently lost, run '{program()} members remove {address}', and then start a new "
-                    f"node and run '{program()} members add HOST:PORT'"
-                )
-            elif group.spares:
-                remedy = "search the Raft leader's log for group.step_failed to see why no spare has replaced it"
-            else:
-                remedy = "start another replica, which replaces it"
-            message = f"Voter {address} has not responded for {silent_s:.0f} s, so the group tolerates fewer failures."
-            yield _Found("voter_missing", f"{message} Start it, or {remedy}.", silent_s, address)
+        stalled_s = group.stalled_s.get(address, 0.0)
+        yield _Absence(address, max(silent_s, stalled_s), stalled=stalled_s > silent_s + SILENT_S)
+
+
+def _missing_voters(group: GroupFacts) -> Iterator[_Found]:
+    for absence in _absences(group):
+        if absence.for_s > group.replace_after_s + MISSING_MARGIN_S:
+            yield _Found("voter_missing", _missing_message(group, absence), absence.for_s, absence.address)
+
+
+def _missing_message(group: GroupFacts, absence: _Absence) -> str:
+    address = absence.address
+    if refusal := group.refusals.get(address):
+        return f"Voter {address} is running but cannot connect, so the group tolerates fewer failures: {refusal}."
+    message = f"{absence.text}, so the group tolerates fewer failures."
+    if absence.stalled:
+        return f"{message} It responds but stores nothing, so read its log, and check whether its disk is full."
+    if not group.wanted_voters:
+        remedy = (
+            f"if it is permanently lost, run '{program()} members remove {address}', and then start a new "
+            f"node and run '{program()} members add HOST:PORT'"
+        )
+    elif group.spares:
+        remedy = "search the Raft leader's log for group.step_failed to see why no spare has replaced it"
+    else:
+        remedy = "start another replica, which replaces it"
+    return f"{message} Start it, or {remedy}."
 
 
 def _too_few_voters(group: GroupFacts) -> Iterator[_Found]:
