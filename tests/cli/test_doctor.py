@@ -11,6 +11,7 @@ import pytest
 import tenure
 import tenure.types
 from tenure.cli.group.checks import CHECKS, GroupState
+from tenure.cluster.net.secrets import ROLES
 from tenure.cluster.protocol.status import NodeStatus, Report
 from tests.cli.support_cli import WITHIN_S
 from tests.cli.support_cli import tenure as command
@@ -84,6 +85,30 @@ def test_the_old_secret_can_go_once_every_replica_has_the_new_one(last: tuple[by
     state = GroupState(ADDRESSES, nodes, [], others=others, spares=["spare:1"])
     (finding,) = [finding for check in CHECKS for finding in check(state) if "secret" in finding.text]
     assert text in finding.text
+
+
+@pytest.mark.quick
+@pytest.mark.shows("T18")
+@pytest.mark.parametrize("role", ROLES)
+@pytest.mark.parametrize("forgotten", [ADDRESSES[0], "spare:1"])
+@pytest.mark.parametrize(
+    ("listed", "text"),
+    [
+        ((b"new", b"old"), "{role} secret first, but the old one still works on {forgotten}"),
+        ((b"old",), "the {role} secret of {forgotten} differs"),
+    ],
+)
+def test_a_replica_that_still_accepts_the_old_secret_is_named(
+    role: str, forgotten: str, listed: tuple[bytes, ...], text: str
+) -> None:
+    finished: dict[str, tuple[bytes, ...]] = dict.fromkeys(ROLES, (b"new",))
+    nodes = dict.fromkeys([*ADDRESSES, "spare:1"], HEALTHY._replace(secret_fingerprints=finished))
+    nodes[forgotten] = HEALTHY._replace(secret_fingerprints={**finished, role: listed})
+    others = {"spare:1": nodes.pop("spare:1")}
+    state = GroupState(ADDRESSES, nodes, [], others=others, spares=["spare:1"])
+    (finding,) = [finding for check in CHECKS for finding in check(state) if "secret" in finding.text]
+    assert finding.severity == "warning"
+    assert text.format(role=role, forgotten=forgotten) in finding.text
 
 
 def test_node_that_refuses_the_command_is_not_reported_as_down() -> None:

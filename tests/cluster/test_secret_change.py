@@ -49,7 +49,7 @@ def roll_out(replicas: list[LockingReplica], *secrets: str) -> None:
         replica.await_lock()
 
 
-@pytest.mark.shows("M10")
+@pytest.mark.shows("M10", "T18")
 @pytest.mark.parametrize(("found_by", "count"), [("discover", 5), ("peers", 3)])
 def test_two_rollouts_replace_the_secret_while_locks_are_taken(tmp_path: Path, found_by: str, count: int) -> None:
     addresses = [f"127.0.0.1:{port}" for port in free_ports(count)]
@@ -75,7 +75,9 @@ def test_two_rollouts_replace_the_secret_while_locks_are_taken(tmp_path: Path, f
         assert f"and {addresses[-1]} may not have the new one" in doctor()
         roll_out(replicas[-1:], NEW, OLD)
         assert "every replica lists the same secret first" in doctor()
-        roll_out(replicas, NEW)
+        roll_out(replicas[:-1], NEW)
+        assert f"the old one still works on {addresses[-1]}\n" in doctor()
+        roll_out(replicas[-1:], NEW)
         assert "secret" not in doctor()
 
         assert client.records.get("migrated") is not None
