@@ -10,6 +10,7 @@ import struct
 import subprocess
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -107,6 +108,23 @@ def test_only_the_named_authority_is_trusted(store: str, patch: str, tmp_path: P
         assert not listener.is_trusted_with(public.issue("impostor", HOST))
         assert not listener.is_trusted_with(ours.issue("neighbor", "other.example"))
         assert listener.is_trusted_with(ours.issue("store", HOST))
+
+
+def test_authority_that_was_removed_from_its_file_is_no_longer_trusted(tmp_path: Path) -> None:
+    urllib3 = pytest.importorskip("urllib3")
+    from tenure.stores.providers._http import _restrict_trust
+
+    old, new = Authority(tmp_path, "old"), Authority(tmp_path, "new")
+    server = old.issue("store", HOST)
+    with socket.create_server((HOST, 0)) as listening, ThreadPoolExecutor(1) as client:
+        listening.settimeout(60)
+        url = f"https://{HOST}:{listening.getsockname()[1]}"
+        with _restrict_trust(urllib3.PoolManager(1, ca_certs=str(old.ca))) as pool:
+            for is_trusted in (True, False):
+                request = client.submit(pool.request, "GET", url, retries=False, timeout=60)
+                assert Listener(listening, "etcd").is_trusted_with(server) is is_trusted
+                assert request.exception()
+                old.ca.write_bytes(new.ca.read_bytes())
 
 
 @pytest.mark.parametrize("store", ["etcd", "zookeeper"])

@@ -46,16 +46,25 @@ class Reply(NamedTuple):
         return f"HTTP {self.status}: {str(message)[:300]}"
 
 
+class _Connection(urllib3.connection.HTTPSConnection):
+    """Trusts only the authority that it was given, if any, even if ``ssl`` has been patched."""
+
+    def connect(self) -> None:
+        if (self.ca_certs or self.ca_cert_data) and self.cert_reqs != ssl.CERT_NONE:
+            # urllib3 adds the file's certificates at each connection, so an old context would keep the removed ones.
+            self.ssl_context = driver_context()
+            # urllib3 sets these two options only on its own contexts.
+            self.ssl_context.hostname_checks_common_name = False
+            self.ssl_context.post_handshake_auth = True
+        super().connect()
+
+
+class _ConnectionPool(urllib3.HTTPSConnectionPool):
+    ConnectionCls = _Connection
+
+
 def _restrict_trust(pool: urllib3.PoolManager) -> urllib3.PoolManager:
-    """Make a new pool trust only the authority that it was given, if any, even if ``ssl`` has been patched."""
-    settings = pool.connection_pool_kw
-    has_authority = settings.get("ca_certs") or settings.get("ca_cert_data")
-    if has_authority and settings.get("cert_reqs") != ssl.CERT_NONE:
-        # urllib3 loads the certificates into the context, but sets these two options only on its own contexts.
-        context = driver_context()
-        context.hostname_checks_common_name = False
-        context.post_handshake_auth = True
-        settings["ssl_context"] = context
+    pool.pool_classes_by_scheme = {**pool.pool_classes_by_scheme, "https": _ConnectionPool}
     return pool
 
 
