@@ -65,6 +65,26 @@ with tempfile.TemporaryDirectory() as directory, tenure.join(
     assert (status, "locked" in out, "Traceback" in out + err) == (0, True, False), out + err
 
 
+def test_other_greenlets_run_while_one_waits_for_a_job() -> None:
+    if importlib.util.find_spec("gevent") is None:
+        pytest.skip("gevent is not installed")
+    program = """
+began, served = threading.Event(), threading.Event()
+def serve():
+    while not began.is_set():
+        gevent.sleep(0.01)
+    served.set()
+def work(run):
+    began.set()
+    print("served", served.wait(20))
+with tenure.local() as coordinator:
+    gevent.spawn(serve)
+    tenure.job(coordinator, "work", timeout=60)(work).run("1")
+"""
+    _, out, err, _ = run(program, within_s=60, first="import gevent.monkey; gevent.monkey.patch_all(thread=False)")
+    assert "served True" in out, out + err
+
+
 def test_node_process_is_rejected_under_gevent() -> None:
     if importlib.util.find_spec("gevent") is None:
         pytest.skip("gevent is not installed")
