@@ -147,9 +147,9 @@ def test_checks_that_hang_flood_and_leave_children_cost_no_lease_and_leak_nothin
         ("seq 100000; printf 'the '; printf 'end\\r\\n\\n'; exit 2", "exited with status 2: the end"),
         ("printf 'password=%09000d' 1; exit 1", "exited with status 1: password=***"),
         ("printf '%0300d' 0; exit 1", "exited with status 1: " + "0" * health_check.SHOWN_MAX_CHARACTERS),
-        ("kill -9 $PPID; sleep 600", "was killed"),
+        ("kill $PPID; sleep 600", "was killed"),
     ],
-    ids=["leaves a child", "has no stdin", "last line", "long password", "long line", "loses its guard"],
+    ids=["leaves a child", "has no stdin", "last line", "long password", "long line", "guard is signaled"],
 )
 def test_outcome_of_a_check(command: str, failure: str) -> None:
     assert asyncio.run(run_check(HealthCheck(command, 1, WITHIN_S, 1, 0), {})) == failure
@@ -172,6 +172,26 @@ def test_command_is_unhealthy_at_the_last_of_these_results(
     why = asyncio.run(watch_health(HealthCheck("", 10, 10, 3, start_period_s), {}, passed, mock.Mock()))
     assert why == "it failed 3 health checks, and the last hung"
     assert (checks.await_count, passed.call_count) == (len(results), int("P" in results))
+
+
+@pytest.mark.quick
+def test_check_does_not_count_while_the_files_of_tenure_are_missing(monkeypatch: pytest.MonkeyPatch) -> None:
+    said = []
+
+    def say(text: str) -> None:
+        said.append(text)
+        monkeypatch.undo()
+
+    monkeypatch.setattr(guard, "__file__", "/removed/guard.py")
+    why = asyncio.run(watch_health(HealthCheck("exit 3", 0.01, WITHIN_S, 1, 0), {}, mock.Mock(), say))
+    assert ("is skipped" in said[0], why) == (True, "it failed 1 health check, and the last exited with status 3")
+
+
+def test_command_that_ignores_its_stop_signal_is_killed_with_advice(reader: Reader) -> None:
+    replica = reader.start("exec tenure run job --grace 0.1 --stop-signal WINCH -- sh -c 'echo ready; exec sleep 600'")
+    the_one_of([replica], "ready")
+    replica.end(signal.SIGTERM)
+    assert "the command was killed, because it did not stop in time (check --grace" in replica.printed()
 
 
 @pytest.mark.parametrize(

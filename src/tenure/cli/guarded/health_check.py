@@ -104,7 +104,12 @@ async def watch_health(
     while True:
         await asyncio.sleep(check.interval_s)
         counts = has_passed or boot_clock() >= counts_from
-        failure = await run_check(check, environ)
+        try:
+            failure = await run_check(check, environ)
+        except OSError as error:
+            # Stopping the command would only make it worse, because it could not be started again either.
+            say(f"the health check is skipped, because tenure cannot start its guard process: {error}")
+            continue
         if not failure:
             if failures or not has_passed:
                 say("the health check has passed")
@@ -120,39 +125,40 @@ async def watch_health(
 
 
 async def run_check(check: HealthCheck, environ: Mapping[str, str]) -> str:
-    """Run one check. Return how it has failed, or an empty string. Its processes are killed if this is cancelled."""
+    """Run one check. Return how it has failed, or an empty string. Its processes are killed if this is cancelled.
+
+    Raises OSError if the guard cannot be started, for example because tenure's files have been removed.
+    """
     argv = ["/bin/sh", "-c", check.command]
     shell = GuardedCommand(CommandOptions(argv, 0.0, keep_daemons=False, command_only=False, hangup_stops=False))
-    try:
-        with contextlib.closing(_Output()) as output:
-            try:
-                shell.start(environ, deadline=math.inf, term_lead=0.0, kill_lead=0.0, output=output.write_end)
-                failure = await _outcome(shell, check.timeout_s)
-            finally:
-                await shell.discard()
-    except OSError as error:
-        return f"could not be started: {error.strerror}"
+    with contextlib.closing(_Output()) as output:
+        try:
+            shell.start(environ, deadline=math.inf, term_lead=0.0, kill_lead=0.0, output=output.write_end)
+            failure = await _outcome(shell, check.timeout_s)
+        finally:
+            await shell.discard()
     if failure and (line := output.last_line()):
         return f"{failure}: {line}"
     return failure
 
 
 async def _outcome(shell: GuardedCommand, timeout_s: float) -> str:
-    while True:
-        match await shell.reports.get():
-            case ["started", _]:
-                # The time that the guard itself needs to start does not count.
-                shell.move_deadline(boot_clock() + timeout_s)
-            case ["finished", "0"]:
-                return ""
-            case ["finished", status]:
-                return f"exited with status {status}"
-            case ["ending", "lease"]:
-                return f"took longer than {timeout_s:g} s"
-            case ["failed", number]:
-                raise OSError(int(number), os.strerror(int(number)))
-            case _:
-                return "was killed"
+    match await shell.reports.get():
+        case []:
+            raise ChildProcessError("it exited at once")
+        case ["failed", number]:
+            return f"could not start /bin/sh: {os.strerror(int(number))}"
+    # The time that the guard itself has needed to start does not count.
+    shell.move_deadline(boot_clock() + timeout_s)
+    match await shell.reports.get():
+        case ["finished", "0"]:
+            return ""
+        case ["finished", status]:
+            return f"exited with status {status}"
+        case ["ending", "lease"]:
+            return f"took longer than {timeout_s:g} s"
+        case _:
+            return "was killed"
 
 
 class _Output:

@@ -20,11 +20,14 @@ if TYPE_CHECKING:
 logger = logs.Logger(__name__)
 
 SCANS_PER_LEASE: Final = 4
+_TOPIC: Final = "unkillable"
 _REMEDY: Final = "run tenure as the same user as the command, or as root with CAP_KILL"
 
 
 async def watch_for_unkillable(command: GuardedCommand, lease: AsyncLease, observer: RunObserver) -> None:
     """Report a process that cannot be killed once it has outlasted the lease time, so a short ``sudo`` stays quiet."""
+    # The command may have been corrected since this replica last ran it.
+    observer.notice("", topic=_TOPIC)
     lease_time = lease._state.granted_ms / 1000
     first_seen: dict[int, float] = {}
     while True:
@@ -37,4 +40,4 @@ async def watch_for_unkillable(command: GuardedCommand, lease: AsyncLease, obser
     process = max(lasting)
     risk = "tenure is not permitted to kill this process, so two copies could work at once"
     logger.warning("command.unkillable name=%s pid=%d hint=%s; %s", lease.name, process, risk, _REMEDY)
-    observer.notice(f"Its command started process {process}, but {risk}. To fix that, {_REMEDY}.", topic="unkillable")
+    observer.notice(f"Its command started process {process}, but {risk}. To fix that, {_REMEDY}.", topic=_TOPIC)
