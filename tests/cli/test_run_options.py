@@ -106,8 +106,8 @@ def test_command_that_is_stopping_is_not_checked(reader: Reader, tmp_path: Path)
 def test_unhealthy_command_has_failed_with_the_last_line_of_its_check(reader: Reader) -> None:
     check = "echo first; echo $TENURE_NAME cannot reach redis://app:hunter2@cache >&2; exit 3"
     replica = reader.start(f"exec tenure run job --health-cmd '{check}' {QUICK_CHECKS} -- sleep 600")
-    error = "it failed 3 health checks, and the last exited with status 3: job cannot reach redis://app:***@cache"
-    the_one_of([replica], f"the command was stopped, because {error}; this replica is a standby again in 1 s")
+    error = "never became healthy: its check exited with status 3: job cannot reach redis://app:***@cache"
+    the_one_of([replica], f"the command {error}; this replica is a standby again in 1 s")
     eventually(lambda: error in reader.run("tenure elections job --json"), WITHIN_S)
     assert "hunter2" not in replica.printed()
 
@@ -170,7 +170,7 @@ def test_command_is_unhealthy_at_the_last_of_these_results(
     monkeypatch.setattr(health_check, "boot_clock", lambda: sum(each.args[0] for each in sleep.await_args_list))
     passed = mock.Mock()
     why = asyncio.run(watch_health(HealthCheck("", 10, 10, 3, start_period_s), {}, passed, mock.Mock()))
-    assert why == "it failed 3 health checks, and the last hung"
+    assert why == f"{'became unhealthy' if 'P' in results else 'never became healthy'}: its check hung"
     assert (checks.await_count, passed.call_count) == (len(results), int("P" in results))
 
 
@@ -184,7 +184,7 @@ def test_check_does_not_count_while_the_files_of_tenure_are_missing(monkeypatch:
 
     monkeypatch.setattr(guard, "__file__", "/removed/guard.py")
     why = asyncio.run(watch_health(HealthCheck("exit 3", 0.01, WITHIN_S, 1, 0), {}, mock.Mock(), say))
-    assert ("is skipped" in said[0], why) == (True, "it failed 1 health check, and the last exited with status 3")
+    assert ("is skipped" in said[0], why) == (True, "never became healthy: its check exited with status 3")
 
 
 def test_command_that_ignores_its_stop_signal_is_killed_with_advice(reader: Reader) -> None:

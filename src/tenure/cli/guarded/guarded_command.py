@@ -42,7 +42,7 @@ class GuardedCommand:
         interrupted: the terminating signal that was forwarded to the command, or 0.
         must_exit: whether this process has received a terminating signal, even if that was too late to forward it.
         yielded: whether the command was stopped so that another process can take over.
-        unhealthy: why the command was stopped for failing its health check, or an empty string.
+        unhealthy: if the command was stopped for failing its health check, the end of a sentence that says so.
         stopping: set when the command has been asked to stop, or has exited.
         lost: whether the command was stopped, or never started, because the lease was lost or about to expire.
         succeeded: completes when the command has exited with 0 uninterrupted. Its children may still be running.

@@ -24,7 +24,6 @@ from tenure.cli.output import printable
 from tenure.runtime.env import boot_clock
 from tenure.runtime.errors import UsageError
 from tenure.runtime.masking import error_text
-from tenure.runtime.text import plural
 
 SHORTEST_S: Final = 0.01
 LONGEST_S: Final = 86_400.0
@@ -97,9 +96,10 @@ def read_health_check(args: argparse.Namespace) -> HealthCheck | None:
 async def watch_health(
     check: HealthCheck, environ: Mapping[str, str], on_first_pass: Callable[[], None], say: Callable[[str], None]
 ) -> str:
-    """Check a command that has just started, until it is unhealthy. Return why, as a clause about the command."""
+    """Check a command that has just started, until it is unhealthy. Return how a sentence about it ends."""
     counts_from = boot_clock() + check.start_period_s
     has_passed = False
+    has_explained_start = False
     failures = 0
     while True:
         await asyncio.sleep(check.interval_s)
@@ -121,7 +121,12 @@ async def watch_health(
             failures += 1
             say(f"health check {failures} of {check.retries} has failed: it {failure}")
             if failures == check.retries:
-                return f"it failed {plural(failures, 'health check')}, and the last {failure}"
+                if not has_passed:
+                    say("no check has passed; if the command needs longer to start, raise --health-start-period")
+                return f"{'became unhealthy' if has_passed else 'never became healthy'}: its check {failure}"
+        elif not has_explained_start:
+            has_explained_start = True
+            say(f"the health check does not pass yet, which is allowed during --health-start-period: it {failure}")
 
 
 async def run_check(check: HealthCheck, environ: Mapping[str, str]) -> str:

@@ -73,8 +73,8 @@ another replica can start them. SIGHUP, SIGUSR1 and SIGUSR2 are passed to COMMAN
 standby.
 
 To notice a COMMAND that hangs, pass --health-cmd. The check runs only where COMMAND runs, and not
-while COMMAND is stopping. After --health-retries failed checks in a row, COMMAND is stopped, and has
-failed. The options have the names of 'docker run', but take seconds without a unit.
+while COMMAND is stopping. After --health-retries failed checks in a row, COMMAND is stopped, and
+has failed. The options have the names of 'docker run', but take seconds without a unit.
 
 With --strategy, the best standby takes over, instead of the first. With --preempt-after, COMMAND
 also moves to a better replica when that has been waiting for so long.
@@ -372,7 +372,7 @@ def _ending(command: GuardedCommand, status: int, ran_s: float) -> tuple[Outcome
     if not command.ran:
         return Outcome.FAILED, "could not be started"
     if command.unhealthy:
-        return Outcome.FAILED, f"was stopped, because {command.unhealthy}"
+        return Outcome.FAILED, command.unhealthy
     # If the command had already exited, a later signal to this process is not the cause.
     if command.yielded or (command.must_exit and command.interrupted):
         if status == 128 + signal.SIGKILL:
