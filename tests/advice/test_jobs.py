@@ -139,6 +139,31 @@ def test_writes_were_lost(shop: tenure.Coordinator, operator: Operator, caplog: 
     assert sent == ["b"]
 
 
+@pytest.mark.shows("T16")
+def test_advice_after_a_restore_repeats_no_later_step(shop: tenure.Coordinator, operator: Operator) -> None:
+    """Both steps of the run ``finished`` had taken effect before the restore, and none of the run ``new``."""
+    calls: list[tuple[str, str]] = []
+
+    @tenure.job(shop, "order")
+    def job(run: Run) -> None:
+        run.step("charge", lambda key: calls.append((run.id, "charge")))
+        run.step("mail", lambda key: calls.append((run.id, "mail")))
+
+    def doubts() -> dict[str, str]:
+        return {run.id: run.doubt.step for run in shop.jobs.runs("order") if run.doubt}
+
+    job.submit_many([("finished",), ("new",)])
+    declare_restore(shop.jobs)
+    with job:
+        for step in ("charge", "mail"):
+            eventually(lambda step=step: doubts() == {"finished": step, "new": "charge"}, WITHIN_S)  # type: ignore[misc]
+            advice = operator.sees("in doubt at its next step, so check again")
+            operator.follow("health._in_doubt: jobs resolve --done", advice, ID="finished")
+        operator.follow("health._in_doubt: jobs resolve --incident --not-done", advice, "--yes")
+        eventually(lambda: not list(shop.jobs.runs("order")), WITHIN_S)
+    assert calls == [("new", "charge"), ("new", "mail")]
+
+
 def test_times_were_skipped(shop: tenure.Coordinator, operator: Operator) -> None:
     today = today_ms()
     first, second, third = (run_id(today - days * DAY_MS) for days in (4, 3, 2))
