@@ -172,6 +172,21 @@ def test_power_fails(night: Night, replicas: list[Terminal]) -> None:
     night.matches_the_page("raft: no_quorum")
 
 
+@pytest.mark.shows("T21")
+def test_group_is_shut_down_one_replica_after_the_other(night: Night, replicas: list[Terminal]) -> None:
+    night.run("jobs submit mail order-17")
+    night.sees("done", "jobs list mail")
+    for each in replicas:
+        each.end()
+    for number in (1, 2):
+        night.replica(number)
+    night.sees(f"waiting for the data of 127.0.0.1:{night.reader.ports[2]}.")
+    night.replica(3)
+    night.sees("1 more failure", "status")
+    assert "no incident" in night.run("incident")
+    assert "done" in night.run("jobs show mail order-17")
+
+
 def test_majority_is_lost(night: Night, replicas: list[Terminal]) -> None:
     for number in (2, 3):
         replicas[number - 1].end(signal.SIGKILL)
