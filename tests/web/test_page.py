@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import ExitStack
 
 import pytest
 
@@ -141,3 +142,32 @@ def test_thousand_jobs_and_ten_thousand_leases(browser: Browser, url: str, admin
         browser.type("/")
         browser.type("tenant/4242")
         browser.sees("#found", "1 of 10,00")
+
+
+CUT_TEXTS = """
+    const isCut = (each) => each.scrollWidth > each.clientWidth && getComputedStyle(each).overflowX === "hidden";
+    return [...document.querySelectorAll("main *, dialog *")].filter(isCut).map((each) => each.innerText);
+"""
+
+
+@pytest.mark.shows("T20")
+def test_phone_shows_the_whole_name_of_each_holder(browser: Browser) -> None:
+    holders = ["shop-7d9f8b6c5-x2k4q:4711", "shop-7d9f8b6c5-m8r7w:4712"]
+    with tenure.local() as coordinator, serving(coordinator) as address, ExitStack() as stack:
+        stack.enter_context(coordinator.acquire("import", node_id=holders[0], lease_time=600))  # type: ignore[arg-type]
+        for holder in holders:
+            latch = tenure.LeaderLatch(coordinator, "consumer", node_id=holder)
+            stack.enter_context(latch)
+            assert holder != holders[0] or latch.wait(WITHIN_S)
+        pages = {
+            "leases": "#leases",
+            "leases/import": "#history",
+            "elections": "main",
+            "elections/consumer": "#periods",
+        }
+        for page, part in pages.items():
+            browser.open(f"{address}/#/{page}", ADMIN)
+            browser.sees(part, holders[0])
+            browser.screenshots(f"holders-{page.replace('/', '-')}")
+            browser.screen(390)
+            assert not [text for text in browser.run(CUT_TEXTS) if "shop-" in text], page
