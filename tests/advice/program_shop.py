@@ -34,6 +34,18 @@ def mail(run: Run) -> None:
     run.step("send", lambda key: send(run.id))
 
 
+@tenure.job(coordinator, "export", late_after=3)
+def export(run: Run) -> None:
+    run.step("collect", lambda key: log.info("collected %s", run.id))
+    run.step("send", lambda key: send(run.id), key_ttl=3600)
+
+
+@tenure.job(coordinator, "count")
+def count(run: Run) -> None:
+    with tenure.Lock(coordinator, "stock"):
+        send(run.id)
+
+
 @tenure.job(coordinator, "report", every=20, late_after=15)
 def report(run: Run) -> None:
     log.info("reported %s", run.id)

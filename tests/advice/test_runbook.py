@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
 import signal
@@ -17,6 +18,7 @@ from tests.cluster.faults.support_machine import small_disk
 from tests.docs.support_terminals import Reader, Terminal, create_credentials, wait_for_more
 from tests.stores.support_postgresql import DurablePostgres, disconnect, promote, url_of_both
 from tests.stores.support_servers import Redis
+from tests.support import eventually
 from tests.support.certificates import Authority
 
 pytestmark = [pytest.mark.campaign, pytest.mark.timeout(600)]
@@ -118,6 +120,55 @@ def test_job_fails_is_in_doubt_and_runs_twice(night: Night) -> None:
     night.matches_the_page("mail: failed", "jobs show mail order-17", "mail: duplicate")
 
 
+@pytest.mark.shows("T20")
+@pytest.mark.usefixtures("node")
+def test_run_hangs(night: Night) -> None:
+    slow = night.reader.directory / "slow"
+    slow.touch()
+    stuck = night.worker("export")
+    night.sees("export", "jobs list")
+    night.run("jobs submit export order-17")
+    night.reads("sending order-17", stuck)
+    night.sees(f":{stuck.process.pid} for ")
+    stuck.process.terminate()
+    night.reads("job.delays_shutdown", stuck)
+    stuck.end(signal.SIGKILL)
+    slow.unlink()
+    other = night.worker("export")
+    night.sees("done", "jobs list export")
+    night.sees("no problems")
+    assert ("collected" in other.printed(), "sending" in other.printed()) == (False, True)
+    night.matches_the_page("export: too_long")
+
+
+@pytest.mark.shows("T20")
+@pytest.mark.usefixtures("node")
+@pytest.mark.parametrize("remedy", ["kill", "revoke"])
+def test_lock_is_stuck(night: Night, remedy: str) -> None:
+    (night.reader.directory / "slow").touch()
+    holder = night.worker("count")
+    night.sees("count", "jobs list")
+    night.run("jobs submit count order-17")
+    night.sees(f":{holder.process.pid} ", "leases --prefix stock")
+    eventually(lambda: " ms " not in night.run("leases --prefix stock"), 30, "the lock has been held for a second")
+    if remedy == "kill":
+        holder.end(signal.SIGKILL)
+    else:
+        night.run("revoke stock")
+    night.sees("0 leases", "leases --prefix stock")
+    night.matches_the_page("leases --prefix stock")
+
+
+def test_secret_file_cannot_be_read(night: Night) -> None:
+    secret = night.reader.directory / "shop.secret"
+    secret.chmod(0)
+    # Root can only read such a file because of its capabilities.
+    as_user = "setpriv --bounding-set -dac_override,-dac_read_search" if os.geteuid() == 0 else ""
+    command = f"TENURE_SECRET_FILE=shop.secret {as_user} tenure status --connect 127.0.0.1:7101"
+    night.reads("Permission denied", night.reader.start(command))
+    night.matches_the_page("Permission denied")
+
+
 @pytest.mark.usefixtures("node")
 def test_schedule_misses_its_time(night: Night) -> None:
     worker = night.worker("report")
@@ -177,7 +228,8 @@ def test_group_is_shut_down_one_replica_after_the_other(night: Night, replicas: 
     night.run("jobs submit mail order-17")
     night.sees("done", "jobs list mail")
     for each in replicas:
-        each.end()
+        each.process.terminate()
+        each.process.wait(120)
     for number in (1, 2):
         night.replica(number)
     night.sees(f"waiting for the data of 127.0.0.1:{night.reader.ports[2]}.")

@@ -50,7 +50,8 @@ def ready(age: float, **fields: Any) -> StoredRun:
 
 
 def running(age: float, **fields: Any) -> StoredRun:
-    return ready(age, state="running", owner=OWNER, execution=Execution(attempt_began=NOW - age), **fields)
+    execution = Execution(attempt_began=NOW - age, node_id="web-1:17")
+    return ready(age, state="running", owner=OWNER, execution=execution, **fields)
 
 
 def delayed(age: float, due_in: float) -> StoredRun:
@@ -169,7 +170,7 @@ CASES: dict[str, tuple[JobStatus, dict[str, str]]] = {
     ),
     # Calls without progress.
     "much slower than earlier runs": (job(running(599), history=finished(700, None)), {}),
-    "no progress": (job(running(601)), {"too_long": "no progress for 601 s"}),
+    "no progress": (job(running(601)), {"too_long": "no progress on web-1:17 for 601 s"}),
     "within its timeout": (job(running(3599), about=replace(JOB, timeout=3600)), {}),
     "beyond its timeout": (job(running(3601), about=replace(JOB, timeout=3600)), {"too_long": "3601 s"}),
     "timeout suspended by a limit": (job(running(599), about=replace(JOB, timeout=30)), {}),
