@@ -59,12 +59,12 @@ class _Connection(urllib3.connection.HTTPSConnection):
         super().connect()
 
 
-class _ConnectionPool(urllib3.HTTPSConnectionPool):
-    ConnectionCls = _Connection
-
-
 def _restrict_trust(pool: urllib3.PoolManager) -> urllib3.PoolManager:
-    pool.pool_classes_by_scheme = {**pool.pool_classes_by_scheme, "https": _ConnectionPool}
+    # Extend the pool's own classes, which are different behind a SOCKS proxy.
+    https: Any = pool.pool_classes_by_scheme["https"]
+    connection = type(https.ConnectionCls.__name__, (_Connection, https.ConnectionCls), {})
+    restricted: Any = type(https.__name__, (https,), {"ConnectionCls": connection})
+    pool.pool_classes_by_scheme = {**pool.pool_classes_by_scheme, "https": restricted}
     return pool
 
 
