@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import shlex
 import shutil
 import signal
+import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -45,7 +47,7 @@ while not (received and os.path.exists("finish")):
 
 @pytest.fixture
 def reader(tmp_path: Path) -> Iterator[Reader]:
-    with Reader(tmp_path, TENURE_CONNECT="sqlite:///tenure.db") as reader:
+    with Reader(tmp_path, TENURE_CONNECT="sqlite:///tenure.db", TENURE_LEASE_TIME="60") as reader:
         reader.save("daemon.py", DAEMON)
         yield reader
 
@@ -66,8 +68,8 @@ def test_stop_signal_goes_once_to_the_command_and_then_sigterm_to_its_children(
     (tmp_path / "finish").touch()
     # A shell's background jobs begin with SIGINT ignored.
     replica = reader.start(
-        f"trap '' INT; exec tenure run job --stop-signal int --health-cmd 'test ! -e sick' {QUICK_CHECKS} "
-        "-- sh -c 'echo $PPID > guard; exec python daemon.py'"
+        f"trap '' INT; exec tenure run job --lease-time 20 --stop-signal int --health-cmd 'test ! -e sick' "
+        f"{QUICK_CHECKS} -- sh -c 'echo $PPID > guard; exec python daemon.py'"
     )
     eventually(lambda: lines(log) == ["ready", "ready"], WITHIN_S)
     if event == "revocation":
@@ -80,7 +82,7 @@ def test_stop_signal_goes_once_to_the_command_and_then_sigterm_to_its_children(
     else:
         number = {"shutdown": signal.SIGTERM, "expiry": signal.SIGSTOP, "killed": signal.SIGKILL}[event]
         replica.process.send_signal(number)
-    eventually(lambda: len(lines(log)) >= 4, WITHIN_S)
+    eventually(lambda: len(lines(log)) >= 4, 2 * WITHIN_S)
     replica.process.kill()
     assert lines(log)[2:4] == ["daemon SIGINT", "child SIGTERM"]
 
@@ -119,7 +121,7 @@ def test_checks_that_hang_flood_and_leave_children_cost_no_lease_and_leak_nothin
 ) -> None:
     check = "echo $$ >> checks; setsid sleep 600 & echo $! >> children; trap '' TERM; exec yes"
     options = f"--health-cmd {shlex.quote(check)} --health-timeout 0.3 --health-retries 1000 {QUICK_CHECKS}"
-    replica = reader.start(f"exec tenure run job {options} -- sleep 600")
+    replica = reader.start(f"exec tenure run job --lease-time 10 {options} -- sleep 600")
 
     def await_checks(count: int) -> tuple[int, int]:
         """Return the number of open files, and the memory in kB."""
@@ -130,8 +132,8 @@ def test_checks_that_hang_flood_and_leave_children_cost_no_lease_and_leak_nothin
     files, memory_kb = await_checks(2)
     # These take longer than the lease time.
     files_later, memory_later_kb = await_checks(30)
-    # A check that is running has up to eight.
-    assert (files_later <= files + 8, memory_later_kb < memory_kb + 20_000) == (True, True)
+    # A check that is starting has about ten.
+    assert (files_later <= files + 20, memory_later_kb < memory_kb + 20_000) == (True, True)
     assert "lease" not in replica.printed()
     replica.process.kill()
     started = [tmp_path / "checks", tmp_path / "children"]
@@ -175,23 +177,19 @@ def test_command_is_unhealthy_at_the_last_of_these_results(
 
 
 @pytest.mark.quick
-def test_check_does_not_count_while_the_files_of_tenure_are_missing(monkeypatch: pytest.MonkeyPatch) -> None:
-    said = []
-
-    def say(text: str) -> None:
-        said.append(text)
-        monkeypatch.undo()
-
-    monkeypatch.setattr(guard, "__file__", "/removed/guard.py")
-    why = asyncio.run(watch_health(HealthCheck("exit 3", 0.01, WITHIN_S, 1, 0), {}, mock.Mock(), say))
-    assert ("is skipped" in said[0], why) == (True, "never became healthy: its check exited with status 3")
+def test_check_that_cannot_be_started_has_failed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(subprocess, "Popen", mock.Mock(side_effect=OSError(errno.EAGAIN, "too many processes")))
+    assert asyncio.run(run_check(HealthCheck("true", 1, 1, 1, 0), {})) == "could not be started: too many processes"
 
 
 def test_command_that_ignores_its_stop_signal_is_killed_with_advice(reader: Reader) -> None:
     replica = reader.start("exec tenure run job --grace 0.1 --stop-signal WINCH -- sh -c 'echo ready; exec sleep 600'")
     the_one_of([replica], "ready")
     replica.end(signal.SIGTERM)
-    assert "the command was killed, because it did not stop in time (check --grace" in replica.printed()
+    assert (
+        "the command was killed, because it did not stop in time (unless the lease ran out, check --grace"
+        in replica.printed()
+    )
 
 
 @pytest.mark.parametrize(

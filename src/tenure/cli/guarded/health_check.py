@@ -104,12 +104,7 @@ async def watch_health(
     while True:
         await asyncio.sleep(check.interval_s)
         counts = has_passed or boot_clock() >= counts_from
-        try:
-            failure = await run_check(check, environ)
-        except OSError as error:
-            # Stopping the command would only make it worse, because it could not be started again either.
-            say(f"the health check is skipped, because tenure cannot start its guard process: {error}")
-            continue
+        failure = await run_check(check, environ)
         if not failure:
             if failures or not has_passed:
                 say("the health check has passed")
@@ -130,18 +125,19 @@ async def watch_health(
 
 
 async def run_check(check: HealthCheck, environ: Mapping[str, str]) -> str:
-    """Run one check. Return how it has failed, or an empty string. Its processes are killed if this is cancelled.
-
-    Raises OSError if the guard cannot be started, for example because tenure's files have been removed.
-    """
+    """Run one check. Return how it has failed, or an empty string. Its processes are killed if this is cancelled."""
     argv = ["/bin/sh", "-c", check.command]
     shell = GuardedCommand(CommandOptions(argv, 0.0, keep_daemons=False, command_only=False, hangup_stops=False))
-    with contextlib.closing(_Output()) as output:
-        try:
-            shell.start(environ, deadline=math.inf, term_lead=0.0, kill_lead=0.0, output=output.write_end)
-            failure = await _outcome(shell, check.timeout_s)
-        finally:
-            await shell.discard()
+    try:
+        with contextlib.closing(_Output()) as output:
+            try:
+                shell.start(environ, deadline=math.inf, term_lead=0.0, kill_lead=0.0, output=output.write_end)
+                failure = await _outcome(shell, check.timeout_s)
+            finally:
+                await shell.discard()
+    except OSError as error:
+        # This counts, because the usual cause is a command that has used up the limit on processes and threads.
+        return f"could not be started: {error.strerror}"
     if failure and (line := output.last_line()):
         return f"{failure}: {line}"
     return failure
@@ -150,7 +146,7 @@ async def run_check(check: HealthCheck, environ: Mapping[str, str]) -> str:
 async def _outcome(shell: GuardedCommand, timeout_s: float) -> str:
     match await shell.reports.get():
         case []:
-            raise ChildProcessError("it exited at once")
+            return "could not be started"
         case ["failed", number]:
             return f"could not start /bin/sh: {os.strerror(int(number))}"
     # The time that the guard itself has needed to start does not count.

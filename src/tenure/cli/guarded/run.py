@@ -376,7 +376,7 @@ def _ending(command: GuardedCommand, status: int, ran_s: float) -> tuple[Outcome
     # If the command had already exited, a later signal to this process is not the cause.
     if command.yielded or (command.must_exit and command.interrupted):
         if status == 128 + signal.SIGKILL:
-            hint = "check --grace and --stop-signal, and end a shell script with exec"
+            hint = "unless the lease ran out, check --grace and --stop-signal, and end a shell script with exec"
             return Outcome.CANCELLED, f"was killed, because it did not stop in time ({hint})"
         return Outcome.CANCELLED, f"has stopped with status {status}"
     ending = f"exited with status {status} after {duration(ran_s)}"
