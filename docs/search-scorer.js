@@ -1,8 +1,8 @@
 // Ranks the site's search results. The weights are Sphinx's defaults, with three additions:
 //
 // - A page or section whose title contains the whole query comes first.
-// - Several words usually describe a symptom, so a page of the runbook comes next if it has them all. Otherwise it would
-//   lose to every page that has one of the words in a heading.
+// - Several words usually describe a symptom, so a page of the runbook comes next if it has them all. Otherwise it
+//   would lose to every page that has one of the words in a heading. Among themselves, these pages keep their order.
 // - The pages about tenure's internals come last.
 var Scorer = {
   score: ([page, title, anchor, , score]) => {
@@ -12,7 +12,7 @@ var Scorer = {
       return score + 20;
     }
     if (query.includes(" ") && (isInTitle || page.startsWith("docs/runbook"))) {
-      return isInTitle ? score + 18 : 17;
+      return isInTitle ? score + 18 : 17 + score / 100;
     }
     return /^docs\/(architecture|contributing|protocol|raft|storage|testing)$/.test(page) ? score - 12 : score;
   },
