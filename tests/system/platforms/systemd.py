@@ -6,7 +6,7 @@ import json
 import re
 import shlex
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 
 from bench.report import print_line
 from tests.docs.markdown import typed
@@ -26,7 +26,34 @@ class Machines:
 
     def __init__(self, shell: Shell, network: str) -> None:
         self.shell = shell
-        self.containers = {host: f"{network}-{host}" for host in HOSTS}
+        self.containers: dict[str, str] = {}
+        self.network = network
+        shell.run("install -d -m 755 shared; install -m 666 /dev/null shared/events")
+
+    def add(self, host: str, image: str, options: str = "") -> None:
+        container = self.containers[host] = f"{self.network}-{host}"
+        directory = shlex.quote(str(self.shell.directory))
+        self.shell.run(
+            f"docker run --detach --name {container} --hostname {host} --network {self.network} "
+            f"--network-alias {host} --volume {directory}:/root/checkout:ro --workdir /root/checkout "
+            f"--volume {directory}/shared:/shared --cgroup-parent={cgroup_parent(self.shell)} "
+            f"--cpu-shares {CPU_SHARES} {OPTIONS} {options} {image}"
+        )
+
+    def keep_journal(self, host: str) -> None:
+        """Copy a machine's journal to the log of the commands."""
+        self.succeeds(host, "journalctl --no-pager --unit tenure --unit worker --unit consumer --unit shop")
+
+    def remove(self, *hosts: str) -> None:
+        """Switch these machines off at once, and destroy their disks."""
+        self.shell.succeeds(f"docker rm --force {' '.join(self.containers[host] for host in hosts)}")
+        for host in hosts:
+            del self.containers[host]
+
+    def close(self) -> None:
+        for host in self.containers:
+            self.keep_journal(host)
+        self.remove(*self.containers)
 
     def run(self, host: str, commands: str) -> str:
         return self.shell.run(self._on(host, commands)).strip()
@@ -39,7 +66,7 @@ class Machines:
 
     def await_boot(self) -> None:
         ready = "systemctl is-active multi-user.target"
-        wait(lambda: all(self.succeeds(host, ready) for host in HOSTS), "systemd has started")
+        wait(lambda: all(self.succeeds(host, ready) for host in self.containers), "systemd has started")
 
     def await_nodes(self) -> None:
         commands = "\n".join(f"{TENURE} status --connect {host}:7101" for host in HOSTS)
@@ -62,22 +89,11 @@ class Machines:
 
 @contextmanager
 def _boot(shell: Shell, network: str) -> Iterator[Machines]:
-    machines = Machines(shell, network)
-    shell.run("install -d -m 755 shared; install -m 666 /dev/null shared/events")
-    directory = shlex.quote(str(shell.directory))
-    try:
-        for host, container in machines.containers.items():
-            shell.run(
-                f"docker run --detach --name {container} --hostname {host} --network {network} --network-alias {host} "
-                f"--volume {directory}:/root/checkout:ro --workdir /root/checkout --volume {directory}/shared:/shared "
-                f"--cgroup-parent={cgroup_parent(shell)} --cpu-shares {CPU_SHARES} {OPTIONS} {SYSTEMD}"
-            )
+    with closing(Machines(shell, network)) as machines:
+        for host in HOSTS:
+            machines.add(host, SYSTEMD)
         machines.await_boot()
         yield machines
-    finally:
-        for host in HOSTS:
-            machines.succeeds(host, "journalctl --no-pager --unit tenure --unit worker --unit consumer")
-        shell.succeeds(f"docker rm --force {' '.join(machines.containers.values())}")
 
 
 def _install(machines: Machines) -> None:
