@@ -75,7 +75,7 @@ def test_secrets_stay_private_when_they_are_changed(tmp_path: Path) -> None:
     with Reader(tmp_path) as reader:
         for commands in (
             typed("docs/guide.md", "docker build").splitlines()[-1],
-            typed("docs/guide.md", "cat shop.secret; }"),
+            typed("docs/guide.md", "openssl rand -hex 32; cat shop.secret"),
             typed("docs/guide.md", "head -n 1"),
         ):
             reader.run(f"umask 022\n{commands}")
@@ -124,7 +124,7 @@ def test_replicas_survive_a_migration_a_new_secret_and_a_lost_majority(reader: R
     check = inside(0, typed("docs/guide.md", "tenure health"))
     eventually(lambda: reader.start(check).process.wait(120) == 0, 120, "the group is healthy")
 
-    reader.run(typed("docs/guide.md", "cat shop.secret; }"))
+    reader.run(typed("docs/guide.md", "openssl rand -hex 32; cat shop.secret"))
     reader.save("app.py", APP + EXAMPLES["release"])
     replicas.append(start(3))
     eventually(lambda: probe(http[3], "/readyz") == 200, 120, "the next release is ready")

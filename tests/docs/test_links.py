@@ -77,6 +77,7 @@ def test_documented_command_lines_parse(tmp_path: Path, monkeypatch: pytest.Monk
     monkeypatch.chdir(tmp_path)
     for name in ("node.secrets", "client.secrets"):
         (tmp_path / name).write_text("a secret of enough bytes")
+    replica = {"TENURE_LISTEN": "0.0.0.0:7101", "TENURE_DISCOVER": "shop:7101"}
     for where, line in lines:
         found = COMMAND_LINE.match(line)
         assert found is not None
@@ -89,7 +90,9 @@ def test_documented_command_lines_parse(tmp_path: Path, monkeypatch: pytest.Monk
         assert command in actions, f"{where}: {line}"
         seen.add(command)
         parser = make_parser(command, actions[command], "t")
-        parser.finish(parser.parse_args(head), {"TENURE_CONNECT": "127.0.0.1:1"})
+        # The runbook's commands are typed with the variables of the guide's service.
+        variables = replica if where.startswith("docs/runbook/") else {"TENURE_CONNECT": "127.0.0.1:1"}
+        parser.finish(parser.parse_args(head), variables)
     assert seen == set(actions)
 
 

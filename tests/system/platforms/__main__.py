@@ -15,8 +15,9 @@ from pathlib import Path
 from random import Random
 
 from bench.report import ROOT, argument_parser, print_line
-from tests.system.platforms import daemon, images, kubelets, standalone, systemd
+from tests.system.platforms import daemon, images, kubelets, procedures, standalone, systemd
 from tests.system.platforms.operations import GOOD_ROLLOUTS, OPERATIONS, draw
+from tests.system.platforms.procedures import PROCEDURES
 from tests.system.platforms.recorder import Recorder
 from tests.system.platforms.service import Compose, Kubernetes, Service
 from tests.system.platforms.shell import Shell, internal_network
@@ -26,6 +27,7 @@ from tests.system.year.datacenter import Halted
 PLATFORMS = ("statefulset", "deployment", "compose")
 FIXED_RUNS = ("standalone", "systemd", "daemon")
 OPERATION_LIST = "\n".join(f"  {name:17}{operation.__doc__}" for name, (operation, _) in OPERATIONS.items())
+PROCEDURE_LIST = "\n".join(f"  {name:17}{procedure.__doc__}" for name, procedure in PROCEDURES.items())
 DESCRIPTION = f"""\
 Runs the files in deploy/ with the commands that the docs print, under Compose or on a new cluster of three kubelets.
 
@@ -41,6 +43,12 @@ process depend on the machine's load, and are only reported.
 `standalone` instead runs the standalone nodes with their restore, and the Kubernetes Lease backend from inside pods.
 `systemd` runs three nodes and their workers as systemd units, and stops, kills and reboots them. It then
 does the same with the unit of docs/daemon.md. `daemon` takes that page's container through a rollout and a crash.
+
+`plain` installs the guide's service on three machines with systemd, and follows all of these procedures, or the named
+ones. It restarts the services after each. No accepted order may be lost or charged twice, and the runbook's "It is
+over when" must fail until the last step is done.
+
+{PROCEDURE_LIST}
 """
 EPILOG = """\
 Requires a Docker engine on this Linux machine, the tools of `.ci/install-tools DIRECTORY docker`, and the dependency
@@ -66,7 +74,7 @@ def missing_requirement() -> str | None:
 def parse() -> argparse.Namespace:
     parser = argument_parser("tests.system.platforms", DESCRIPTION, EPILOG)
     add = parser.add_argument
-    add("platform", choices=(*PLATFORMS, *FIXED_RUNS))
+    add("platform", choices=(*PLATFORMS, *FIXED_RUNS, "plain"))
     add("operations", nargs="*", metavar="OPERATION", help="perform these instead of random ones")
     add("--seed", type=int, default=1, metavar="N", help="fixes the operations, but not their timing (default 1)")
     add("--count", type=int, default=30, metavar="N", help="the number of random operations (default 30)")
@@ -78,6 +86,11 @@ def parse() -> argparse.Namespace:
     if options.platform in FIXED_RUNS and (options.operations or options.recover):
         parser.error(f"{options.platform} takes no operations")
     known = [name for name in OPERATIONS if (options.platform, name) != ("compose", "drain")]
+    if options.platform == "plain":
+        if options.recover:
+            parser.error("plain does not take --recover: name the procedure lose-two instead")
+        known = list(PROCEDURES)
+        options.operations = options.operations or known
     if unknown := set(options.operations) - set(known):
         parser.error(f"{options.platform} has no operation {min(unknown)!r}: choose from {', '.join(known)}")
     if options.keep and (options.keep / "ledger").exists():
@@ -127,6 +140,11 @@ def run(options: argparse.Namespace, stack: ExitStack) -> list[str]:
         stack.enter_context(internal_network(shell, network))
         systemd.units(shell, network)
         systemd.daemon_unit(shell, network)
+        return []
+    if options.platform == "plain":
+        images.build_plain_machine(shell)
+        subnet = stack.enter_context(internal_network(shell, network))
+        procedures.follow(shell, network, subnet, options.operations, announce)
         return []
 
     special = {"standalone": (images.NODE, images.LEASE_CLIENT), "daemon": (images.NODE, images.DAEMON)}

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.docs.markdown import examples, typed
+from tests.docs.markdown import blocks, examples, typed
 from tests.system.platforms.shell import Shell
 
 FILES = Path(__file__).parent / "image"
@@ -23,6 +23,7 @@ NODE = "tenure:0.1.0"
 LEASE_CLIENT = "tenure-test-leases:1"
 DAEMON = "consumer:1.0"
 SYSTEMD = "tenure-test-systemd:1"
+PLAIN_MACHINE = "tenure-test-plain:1"
 
 
 def copy_checkout(source: Path, target: Path) -> None:
@@ -58,9 +59,20 @@ def _building(shell: Shell) -> Iterator[None]:
 
 def build_systemd(shell: Shell) -> None:
     """Build a machine on which the docs' command has installed tenure. Any change of tenure compiles it again."""
-    (shell.directory / "install.sh").write_text(typed("docs/deployment.md", "python3 -m venv"))
+    _build_machine(shell, SYSTEMD, "standalone", typed("docs/deployment.md", "python3 -m venv"))
+
+
+def build_plain_machine(shell: Shell) -> None:
+    """Build a machine on which the first of the guide's commands has run, because only that one needs the network."""
+    lines = [line for block in blocks("docs/guide.md") for line in block.text.splitlines()]
+    (install,) = [line for line in lines if line.startswith("python3 -m venv")]
+    _build_machine(shell, PLAIN_MACHINE, "shop", install)
+
+
+def _build_machine(shell: Shell, image: str, stage: str, install: str) -> None:
+    (shell.directory / "install.sh").write_text(install)
     with _building(shell):
-        shell.run(f"{BUILD} -f image/systemd.Containerfile -t {SYSTEMD} .", limit_s=BUILD_LIMIT_S)
+        shell.run(f"{BUILD} -f image/systemd.Containerfile --target {stage} -t {image} .", limit_s=BUILD_LIMIT_S)
 
 
 def build(shell: Shell, images: tuple[str, ...], *, save: bool) -> list[str]:

@@ -55,7 +55,7 @@ def rollback(trial: Trial, random: Random) -> None:
 def new_secret(trial: Trial, random: Random) -> None:
     """the two rollouts that change the secret"""
     service = trial.service
-    service.run(typed("docs/guide.md", "cat shop.secret; }"))
+    service.run(typed("docs/guide.md", "openssl rand -hex 32; cat shop.secret"))
     service.roll_out_secrets()
     doctor = "kubectl exec statefulset/shop -- tenure doctor || true"
     wait(

@@ -56,7 +56,7 @@ def nodes_on_kubernetes(shell: Shell) -> None:
         raise Halted("the rollout has lost a record")
 
     print_line("restoring the backup")
-    restore = typed("docs/runbook/no-quorum.md", "snapshot restore")
+    restore = typed("docs/runbook/no-quorum.md", "snapshot restore backup")
     _repair(shell, restore)
     if _add_record(shell, "before-backup") or not _add_record(shell, "after-backup"):
         raise Halted("the group's records are not those of the backup")

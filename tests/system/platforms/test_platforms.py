@@ -13,8 +13,11 @@ import pytest
 from bench.report import ROOT
 from tests.support.required import lacks
 from tests.support.seeds import first_seed
+from tests.system.platforms import procedures
 from tests.system.platforms.__main__ import PLATFORMS, missing_requirement
 from tests.system.platforms.operations import OPERATIONS, draw
+from tests.system.platforms.orders import KEY_TTL_S, effects
+from tests.system.platforms.plain import conditions
 from tests.system.platforms.recorder import longest_pause
 
 pytestmark = [pytest.mark.timeout(3600), pytest.mark.no_stalls("cannot stop processes in containers")]
@@ -46,6 +49,16 @@ def test_thirty_operations_include_all_that_need_no_operator() -> None:
     assert set(draw(Random(1), list(OPERATIONS), 30)) == OPERATIONS.keys() - {"swap", "recover"}
 
 
+@pytest.mark.parametrize(("key", "at", "charges"), [("a", KEY_TTL_S - 1, 1), ("a", KEY_TTL_S + 1, 2), ("b", 1, 2)])
+def test_repeated_call_charges_again_unless_its_key_is_remembered(key: str, at: float, charges: int) -> None:
+    assert len(effects(["charge 17 a 0", f"charge 17 {key} {at}"])) == charges
+
+
+@pytest.mark.parametrize("page", procedures.CHECKED_PAGES)
+def test_procedures_know_how_to_check_that_it_is_over(page: str) -> None:
+    assert conditions(page)
+
+
 @pytest.mark.alone
 @pytest.mark.shows("N20")
 def test_rollout_with_open_streams_keeps_the_group(tmp_path: Path) -> None:
@@ -55,6 +68,12 @@ def test_rollout_with_open_streams_keeps_the_group(tmp_path: Path) -> None:
 @pytest.mark.campaign
 def test_systemd_units_restart_and_hand_over_the_lock(tmp_path: Path) -> None:
     all_pass(tmp_path, "systemd")
+
+
+@pytest.mark.campaign
+@pytest.mark.shows("T19")
+def test_procedures_for_plain_machines_work_as_printed(tmp_path: Path) -> None:
+    all_pass(tmp_path, "plain")
 
 
 @pytest.mark.campaign
