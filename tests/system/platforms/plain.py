@@ -23,6 +23,8 @@ RELEASE = typed("docs/guide.md", "/opt/shop systemctl restart shop")
 RESTART = RELEASE.partition("\n")[2]
 # How long an incident is watched for a check that passes too early.
 WATCH_S = 15
+# Several procedures in a row kill the leaders, and health then reports them as flapping for up to seven minutes.
+HEALTHY_WITHIN_S = 900
 
 
 def mentioned(page: str, command: str) -> str:
@@ -125,7 +127,7 @@ class Site:
         """Wait until the page's "It is over when" holds on every machine."""
         for host in self.hosts:
             try:
-                wait(partial(self._is_over, page, host), f"it is over according to {page}")
+                wait(partial(self._is_over, page, host), f"it is over according to {page}", HEALTHY_WITHIN_S)
             except Halted as error:
                 raise Halted(f"{error}: on {host}, it is not true that {self._unmet(page, host)}") from None
 

@@ -12,7 +12,7 @@ from contextlib import closing
 from bench.report import print_line
 from tests.docs.markdown import typed
 from tests.system.platforms.orders import KEY_TTL_S, STEPS
-from tests.system.platforms.plain import RELEASE, RESTART, Site, mentioned
+from tests.system.platforms.plain import HEALTHY_WITHIN_S, RELEASE, RESTART, Site, mentioned
 from tests.system.platforms.shell import Shell, wait
 from tests.system.platforms.systemd import Machines
 from tests.system.year.datacenter import Halted
@@ -206,7 +206,9 @@ def _finish_recovery(site: Site, host: str, backup_time: str = "") -> None:
     before = min(times, default=an_hour_ago)
     answer = typed("docs/runbook/no-quorum.md", "shop -- tenure incident").partition(" -- ")[2]
     site.run(host, f"BEFORE={before}\n{answer}")
-    wait(lambda: _resolve_doubts(site, host) and not _is_catching_up(site, host), "no run is in doubt")
+    wait(
+        lambda: _resolve_doubts(site, host) and not _is_catching_up(site, host), "no problem is left", HEALTHY_WITHIN_S
+    )
 
     site.check_not_over(NO_QUORUM, "without submitting the lost runs")
     submit = typed("docs/runbook/no-quorum.md", "tenure jobs submit")
@@ -274,7 +276,11 @@ def _await_resumption(site: Site) -> None:
     wait(lambda: site.succeeds(site.hosts[0], "tenure status"), "the group resumes")
     site.owed = list(site.orders.accepted)
     # An interrupted call is in doubt if the machines were down for longer than its key lasts.
-    wait(lambda: _resolve_doubts(site, site.hosts[0]) and not site.orders.unfinished(site.owed), "the orders ship")
+    wait(
+        lambda: _resolve_doubts(site, site.hosts[0]) and not site.orders.unfinished(site.owed),
+        "the orders ship",
+        HEALTHY_WITHIN_S,
+    )
     site.await_over(NO_QUORUM)
 
 
