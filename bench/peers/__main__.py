@@ -38,7 +38,7 @@ and README.md after each part. Use an idle machine.
   contended   four processes that compete for one lock (1 minute)
 """
 EPILOG = """\
-The first run downloads missing software into build/peers: etcd and ZooKeeper with apt-get, redis-server and Java with
+The first run downloads missing software into build/peers: ZooKeeper with apt-get, etcd, redis-server and Java with
 micromamba, and the Python clients with pip. A redis-server, etcd or java on your PATH is used instead. Nothing is
 installed system-wide. PostgreSQL, pytest, a C compiler and libnghttp2-dev must already be installed.
 
@@ -64,7 +64,8 @@ def measure(group: Group, system: str, address: str, checkout: Path | None = Non
         print_line(f"{group.title}, {system}: no result within {MEASURED_WITHIN_S} s", sys.stderr)
         return None
     except subprocess.CalledProcessError as error:
-        print_line(f"{group.title}, {system}: {error.stderr.strip().splitlines()[-1]}", sys.stderr)
+        reason = error.stderr.strip().rpartition("\n")[2] or f"exit status {error.returncode}"
+        print_line(f"{group.title}, {system}: {reason}", sys.stderr)
         return None
     figures: page.Figures = json.loads(done.stdout)
     return figures

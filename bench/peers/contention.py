@@ -14,14 +14,12 @@ import os
 import sys
 import time
 from collections.abc import Iterable
-from functools import partial
 from itertools import pairwise
 from multiprocessing.connection import Connection
 from typing import NamedTuple
 
-import tenure
 from bench.peers import install
-from bench.peers.locks import WAIT_S, Locks, Terms, connect, is_tenure, locks_of
+from bench.peers.locks import Terms, locks_of
 from bench.peers.users import WARM_UP_S
 
 
@@ -44,11 +42,7 @@ def figures(grants: Iterable[Grant], begin: float, seconds: float) -> dict[str, 
 
 def contend(system: str, address: str, name: str, parent: Connection) -> None:
     """Connect, tell the parent, and take the lock repeatedly until the time that the parent replies with."""
-    locks: Locks
-    if is_tenure(system):
-        locks = partial(tenure.Lock, connect(system, address), wait_time=WAIT_S)
-    else:
-        locks = locks_of(system, address, Terms())
+    locks = locks_of(system, address, Terms())
     # The first lock may take longer than the warm-up.
     with locks(name):
         parent.send("ready")

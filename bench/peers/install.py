@@ -15,7 +15,7 @@ from pathlib import Path
 from bench.report import ROOT
 
 HOME = ROOT / "build" / "peers"
-# The Debian release that has recent etcd and ZooKeeper packages. They also run on other releases.
+# The Debian release that has recent ZooKeeper packages. They also run on other releases.
 RELEASE = "trixie"
 ZOOKEEPER = (
     "libzookeeper-java",
@@ -27,7 +27,7 @@ ZOOKEEPER = (
 )
 # ``zookeeper`` must be last, because its manifest adds the system's jars, which would shadow any listed after it.
 JARS = ("zookeeper-jute", "slf4j-api", "slf4j-nop", "metrics-core", "snappy-java", "commons-io", "netty-*", "zookeeper")
-CLIENTS = ("redis", "psycopg", "kazoo", "etcd3gw", "aetcd", "psycopg2", "tooz", "trustme")
+CLIENTS = ("redis", "hiredis", "psycopg", "psycopg_binary", "kazoo", "etcd3gw", "aetcd", "psycopg2", "tooz", "trustme")
 
 
 class CannotInstall(RuntimeError):
@@ -100,7 +100,8 @@ def from_debian(packages: Sequence[str]) -> Path:
 
 
 def etcd() -> str:
-    return shutil.which("etcd") or str(from_debian(["etcd-server"]) / "usr/bin/etcd")
+    """The same version that ``.ci/install-tools`` installs for the tests."""
+    return from_conda("etcd", "etcd")
 
 
 def zookeeper() -> list[str]:

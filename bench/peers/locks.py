@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import base64
 import os
 import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
+from functools import cache, partial
 from typing import Any, NamedTuple
 
 import tenure
@@ -59,7 +59,7 @@ def url(system: str, address: str) -> str:
 
 
 def secret_of(system: str) -> str | None:
-    return SECRET if system == "tenure-secret" else None
+    return SECRET if system.startswith("tenure-secret") else None
 
 
 def connect(system: str, address: str) -> tenure.Coordinator:
@@ -67,21 +67,15 @@ def connect(system: str, address: str) -> tenure.Coordinator:
 
 
 def _tenure(system: str, address: str, terms: Terms) -> Locks:
-    coordinator = connect(system, address)
-
-    def lock(name: str) -> tenure.Lease:
-        lease = coordinator.acquire(name, lease_time=terms.lease_s, wait_time=WAIT_S, auto_extend=terms.renewed)
-        assert lease is not None
-        return lease
-
-    return lock
+    return partial(tenure.Lock, connect(system, address), lease_time=terms.lease_s, wait_time=WAIT_S)
 
 
 def _redis(system: str, address: str, terms: Terms) -> Locks:
     import redis
 
-    # WAIT only covers the writes of its own connection, so the durable variant must use a single connection.
-    server: Any = redis.Redis.from_url(f"redis://{address}", single_connection_client=system == "redis-durable")
+    # A single connection saves the pool's checks. The durable variant needs it, because WAIT only covers the writes of
+    # its own connection.
+    server: Any = redis.Redis.from_url(f"redis://{address}", single_connection_client=True)
     polling = {"sleep": EAGER_POLL_S} if system == "redis/eager" else {}
 
     @contextmanager
@@ -131,31 +125,20 @@ def _row(system: str, address: str, terms: Terms) -> Locks:
 
 
 def _etcd(system: str, address: str, terms: Terms) -> Locks:
-    """etcd's own lock service, with one etcd lease for all locks of a client."""
-    import etcd3gw
+    from bench.peers.with_etcd import Session
 
-    host, port = address.split(":")
-    client, renewer = (etcd3gw.client(host=host, port=int(port)) for _ in range(2))
-    lease = renewer.lease(terms.lease_s)
-    terms.keep(lease.refresh)
-
-    @contextmanager
-    def lock(name: str) -> Iterator[None]:
-        held = client.post(
-            client.get_url("/lock/lock"), json={"name": base64.b64encode(name.encode()).decode(), "lease": lease.id}
-        )
-        yield
-        client.post(client.get_url("/lock/unlock"), json={"key": held["key"]})
-
-    return lock
+    session = Session(address, terms.lease_s)
+    terms.keep(session.renew)
+    return session.service_lock if system == "etcd/service" else session.transaction_lock
 
 
 def _zookeeper(system: str, address: str, terms: Terms) -> Locks:
     from kazoo.client import KazooClient
 
-    client, locks = KazooClient(address, timeout=terms.lease_s), dict[str, Any]()
+    client = KazooClient(address, timeout=terms.lease_s)
     client.start()
-    return lambda name: locks.get(name) or locks.setdefault(name, client.Lock(f"/{name}"))
+    # A new Lock would first check that its parent node exists.
+    return cache(lambda name: client.Lock(f"/{name}"))
 
 
 def _pysyncobj(system: str, address: str, terms: Terms) -> Locks:
@@ -172,7 +155,7 @@ def _tooz(system: str, address: str, terms: Terms) -> Locks:
     coordinator = coordination.get_coordinator(f"{at}?lock_timeout={terms.lease_s}", os.urandom(8).hex().encode())
     coordinator.start()
     terms.keep(coordinator.heartbeat)
-    return lambda name: coordinator.get_lock(name.encode())
+    return cache(lambda name: coordinator.get_lock(name.encode()))
 
 
 def is_tenure(system: str) -> bool:
@@ -183,6 +166,6 @@ def locks_of(system: str, address: str, terms: Terms) -> Locks:
     """Connect to a system as one client, and return its lock factory."""
     others = {"redis": _redis, "durable": _redis, "postgresql": _advisory, "etcd": _etcd, "zookeeper": _zookeeper}
     others |= {"row": _row, "tooz": _tooz, "pysyncobj": _pysyncobj, "tuned": _pysyncobj}
-    others |= {"eager": _redis}
+    others |= {"eager": _redis, "service": _etcd}
     client = system.replace("-", "/").rpartition("/")[2]
     return (_tenure if is_tenure(system) else others[client])(system, address, terms)

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from statistics import median
 
 from bench.peers.load import KINDS, PIPELINED
+from bench.peers.users import BARE
 from bench.peers.waits import KILLED
 from bench.report import ROOT
 
@@ -32,7 +33,8 @@ LOCKS = {
     "pysyncobj-tuned": "PySyncObj, tuned",
     "zookeeper": "ZooKeeper, with kazoo",
     "etcd/tenure": "tenure on etcd",
-    "etcd": "etcd's lock",
+    "etcd": "etcd, transactions",
+    "etcd/service": "etcd, lock service",
     "etcd/tooz": "tooz on etcd",
     "postgresql/tenure": "tenure on PostgreSQL",
     "postgresql": "PostgreSQL, advisory lock",
@@ -47,16 +49,17 @@ WITH_ASYNCIO = ("tenure-secret", "tenure", "tenure-process", "etcd", "redis")
 WITH_WAITS = tuple(system for system in LOCKS if system != "tenure-process")
 SAME_STORE = (("postgresql/tenure", "postgresql"), ("postgresql/tenure", "postgresql/row"), ("redis/tenure", "redis"))
 CONTENDERS = {
-    **{system: LOCKS[system] for system in ("tenure-secret", "tenure", "etcd", "zookeeper", "redis")},
+    **{system: LOCKS[system] for system in ("tenure-secret", "tenure", "etcd", "etcd/service", "zookeeper", "redis")},
     "redis/eager": "redis-py, polling every 1 ms",
 }
-# For each row of the README's table of locks: its name, and whether a lock survives the loss of a server.
+# For each row of the README's table of locks: the locks whose best figures it shows, and whether they survive the loss
+# of a server.
 IN_README = {
-    "tenure-secret": ("**tenure** with a secret", "yes"),
-    "tenure": ("**tenure** without encryption", "yes"),
-    "pysyncobj-tuned": ("PySyncObj, tuned", "yes"),
-    "etcd": ("etcd, over HTTP", "yes"),
-    "redis": ("redis-py", "no"),
+    "**tenure** with a secret": (("tenure-secret",), "yes"),
+    "**tenure** without encryption": (("tenure",), "yes"),
+    "PySyncObj, tuned": (("pysyncobj-tuned",), "yes"),
+    "etcd, over gRPC": (("etcd", "etcd/service"), "yes"),
+    "redis-py": (("redis",), "no"),
 }
 ROUND_TRIP_S = 0.001
 KILLS = 5
@@ -96,7 +99,7 @@ LOCK_COLUMNS = (
     ONE_THREAD,
     THREADS,
     Group("16 tasks", "users", ("tasks", "16"), WITH_ASYNCIO),
-    Group("After a release", "waits", ("release",), WITH_WAITS, seconds=0.6),
+    Group("After a release", "waits", ("release",), WITH_WAITS, seconds=1.2, once=True),
     KILL,
 )
 DISTANT = Group(
@@ -106,6 +109,8 @@ DISTANT = Group(
     tuple(dict.fromkeys(system for pair in SAME_STORE for system in pair)),
     distant=True,
 )
+# The two have a group of their own, so that one is always measured right after the other.
+OVERHEAD = Group("Lock and acquire", "users", THREADS.arguments, ("tenure-secret", BARE), seconds=2.0)
 CONTENDED = Group("4 processes", "contention", ("4",), tuple(CONTENDERS))
 
 
@@ -190,6 +195,8 @@ def lock_sections(results: Results) -> dict[str, str]:
             f"second from one thread, and {cell(results, THREADS, ours)} from {THREADS.title}, where each lock costs "
             f"it {cell(results, THREADS, ours, 'cpu_us')} of CPU time. Divided by the rates without encryption, that "
             f"is {speedup(results, ONE_THREAD, ours, 'tenure')} and {speedup(results, THREADS, ours, 'tenure')}."
+            f"\n\nThese are the rates of `Lock`. With {THREADS.title}, its rate is "
+            f"{speedup(results, OVERHEAD, ours, BARE)} times that of a bare `acquire` and release."
         ),
         "locks": rows(["Lock", *(group.title for group in LOCK_COLUMNS)], body),
         "stores": rows(["tenure's speedup over", *(group.title for group in compared)], speedups),
@@ -216,10 +223,10 @@ class Part:
     clients: tuple[str, ...] = ()
 
 
-CLIENTS = ("redis", "hiredis", "etcd3gw", "kazoo")
+CLIENTS = ("redis", "hiredis", "grpcio", "kazoo")
 PARTS = {
     "throughput": Part((ALONE, *LOADS), throughput_sections),
-    "locks": Part((*LOCK_COLUMNS, DISTANT), lock_sections, (*CLIENTS, "aetcd", "psycopg", "tooz")),
+    "locks": Part((*LOCK_COLUMNS, DISTANT, OVERHEAD), lock_sections, (*CLIENTS, "etcd3gw", "psycopg", "tooz")),
     "contended": Part((CONTENDED,), contended_sections, CLIENTS),
 }
 
@@ -253,20 +260,34 @@ def readme_throughput(page: str) -> str:
         return read_table(page, table)[UNPIPELINED.title][system].partition("<br>")[0]
 
     return (
-        f"The nodes, whose lease table is written in Cython, can serve far more: in short bursts from "
-        f"{UNPIPELINED.arguments[0]} C clients without encryption, {rate('Acquires/s', 'tenure')} acquires or "
-        f"{rate('Renewals/s', 'tenure')} renewals a second, where etcd serves {rate('Acquires/s', 'etcd')} or "
-        f"{rate('Renewals/s', 'etcd')}."
+        "The nodes keep their leases in a table written in Cython, and can serve many processes at once. "
+        f"In a short test with {UNPIPELINED.arguments[0]} clients written in C and no encryption, "
+        f"tenure granted {rate('Acquires/s', 'tenure')} locks per second, "
+        f"and etcd granted {rate('Acquires/s', 'etcd')}. "
+        f"For renewals, the rates were {rate('Renewals/s', 'tenure')} for tenure "
+        f"and {rate('Renewals/s', 'etcd')} for etcd."
     )
+
+
+def best(found: Iterable[dict[str, str]], group: Group) -> str:
+    """Return the highest rate or the shortest time that these rows of a table have in a group's column."""
+
+    def value(text: str) -> float:
+        number, _, unit = text.replace(",", "").partition(" ")
+        return float(number) / 1000 if unit == "ms" else float(number)
+
+    cells = [row[group.title] for row in found if row[group.title]]
+    choose = min if group.client == "waits" else max
+    return choose(cells, key=value, default="")
 
 
 def readme_locks(page: str) -> str:
     measured = read_table(page, "Lock")
-    body = (
-        [name, *(measured[LOCKS[system]][group.title] for group in (ONE_THREAD, THREADS, KILL)), survives]
-        for system, (name, survives) in IN_README.items()
-        if LOCKS[system] in measured
-    )
+    body = []
+    for name, (systems, survives) in IN_README.items():
+        found = [measured[LOCKS[system]] for system in systems if LOCKS[system] in measured]
+        if found:
+            body.append([name, *(best(found, group) for group in (ONE_THREAD, THREADS, KILL)), survives])
     head = [f"Locks/s, {ONE_THREAD.title}", THREADS.title, f"Takeover, {KILLED.lease_s} s lease"]
     return rows(["From Python", *head, "Survives a server's loss"], body)
 

@@ -172,6 +172,8 @@ def etcd(directory: Path, extra_options: Sequence[str] = ()) -> Iterator[Leader]
                 f"--name=n{i}",
                 f"--data-dir={directory}/n{i}",
                 f"--initial-cluster={cluster}",
+                # The default logger of etcd 3.4 ignores the level.
+                "--logger=zap",
                 "--log-level=error",
             ]
             start(stack, [program, *options, *extra_options], directory / "log")

@@ -25,6 +25,10 @@ LEASE_S = 60
 WARM_UP_S = 0.4
 # At its defaults, PySyncObj grants too few locks to be counted in a shorter time.
 SLOW_SECONDS = 4.0
+# A lease from ``Coordinator.acquire``, to show what ``Lock`` adds to it.
+BARE = "tenure-secret/acquire"
+# As with tenure, the threads of a process share one of these clients. With the others, each thread has its own.
+SHARED = ("pysyncobj", "pysyncobj-tuned", "etcd", "etcd/service")
 # The name includes the process id, because an earlier measurement may have left a lock behind.
 NAME = f"job-{os.getpid()}"
 
@@ -46,9 +50,14 @@ def blocking(system: str, address: str, callers: int) -> Callable[[int], int | N
             with tenure.Lock(coordinator, f"{NAME}-{caller}"):
                 return work()
 
-        return run_with_lock
-    # As with tenure, the threads of a process share one PySyncObj node.
-    clients = 1 if system.startswith("pysyncobj") else callers
+        def run_with_lease(caller: int) -> int:
+            lease = coordinator.acquire(f"{NAME}-{caller}", lease_time=LEASE_S)
+            assert lease is not None
+            with lease:
+                return work()
+
+        return run_with_lease if system == BARE else run_with_lock
+    clients = 1 if system in SHARED else callers
     locks = [locks_of(system, address, Terms(LEASE_S)) for _ in range(clients)]
 
     def run(caller: int) -> int:
@@ -71,11 +80,10 @@ async def awaitable(system: str, address: str) -> Callable[[int], Awaitable[int 
         server = redis.asyncio.Redis(host=host, port=int(port))
         lock = lambda caller: server.lock(f"{NAME}-{caller}", timeout=LEASE_S)  # noqa: E731
     else:
-        import aetcd
+        from bench.peers.with_etcd import uncontended_locks
 
-        client = aetcd.Client(host=host, port=int(port))
-        await client.connect()
-        lock = lambda caller: client.lock(f"{NAME}-{caller}".encode(), ttl=LEASE_S)  # noqa: E731
+        locks = await uncontended_locks(address, LEASE_S)
+        lock = lambda caller: locks(f"{NAME}-{caller}")  # noqa: E731
 
     async def run(caller: int) -> int:
         async with lock(caller):

@@ -52,13 +52,23 @@ def test_a_new_measurement_reaches_every_lock_of_the_readme() -> None:
     assert page.readme_locks(after).count("| 12,345 | 12,345 |") == len(page.IN_README)
 
 
+def test_the_readme_shows_the_best_figures_of_a_peer() -> None:
+    """Each of etcd's locks is faster in one column, and the lock service takes over sooner."""
+    results = measured_at(900, "locks")
+    results[page.ONE_THREAD.title]["etcd"] = figures(1000)
+    results[page.THREADS.title] |= {"etcd": figures(None), "etcd/service": figures(2000)}
+    results[page.KILL.title] |= {"etcd": [{"p50_us": 2e6}], "etcd/service": [{"p50_us": 9e5}]}
+    assert "| etcd, over gRPC | 1,000 | 2,000 | 900 ms |" in page.readme_locks(page_with("locks", results))
+
+
 def test_the_readme_compares_the_nodes_at_one_load() -> None:
     results = measured_at(900, "throughput")
     results["256x1"]["tenure"] = figures(3000)
     results["16x256"]["etcd"] = figures(None)
     after = page_with("throughput", results)
     assert "Failed measurements: 1." in after
-    assert "3,000 acquires or 3,000 renewals a second, where etcd serves 900 or 900." in page.readme_throughput(after)
+    assert "tenure granted 3,000 locks per second, and etcd granted 900." in page.readme_throughput(after)
+    assert "3,000 for tenure and 900 for etcd." in page.readme_throughput(after)
 
 
 def test_only_a_grant_to_another_process_is_a_handover() -> None:
