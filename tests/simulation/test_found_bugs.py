@@ -25,6 +25,7 @@ FOUND = {
     "a slot resumes as soon as a worker's late call has ended": ("elections", "late-errors", 917718276),
     "a key that only one process can serve stays a problem between its hangs": ("elections", "late-errors", 524193410),
     "a handover does not cancel a step that the timeout allows": ("elections", "routine", 270102007),
+    "a key whose hang ends during a refresh moves to another process": ("elections", "slow", 576375220),
 }
 
 
