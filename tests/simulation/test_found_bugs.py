@@ -26,6 +26,7 @@ FOUND = {
     "a key that only one process can serve stays a problem between its hangs": ("elections", "late-errors", 524193410),
     "a handover does not cancel a step that the timeout allows": ("elections", "routine", 270102007),
     "a key whose hang ends during a refresh moves to another process": ("elections", "slow", 576375220),
+    "a leader whose event loop was blocked at its election still yields": ("elections", "group", 576375217),
 }
 
 
