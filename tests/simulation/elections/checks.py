@@ -232,14 +232,21 @@ class Judge:
                 ended = max(ended, failed[-1].at + script.attempt_s(fault))
             if fault is Condition.RAISES_TOO_LATE and script.kind != "supervisor":
                 ended = max(ended, self._enough_workers_at(failed))
-            # A replica that stays broken may get one more attempt.
-            due = ended + RETRY_S + script.call_s + (script.attempt_s(fault) if fault in after.conditions else 0.0)
+            due = ended + script.call_s + (self._held_up_s(fault) if fault in after.conditions else RETRY_S)
             if due == math.inf or self._is_backend_down(outage.ended, due):
                 continue
             self._counts["checks that work resumes after a shared outage"] += 1
             able = [replica for replica in self._replicas if after.conditions[replica] is Condition.HEALTHY]
             for name in {each.name for each in failed}.intersection(self._undone(able, outage.ended, due)):
                 yield f"the outage ended at {outage.ended:.0f} s, but {name} has not run again by {due:.0f} s"
+
+    def _held_up_s(self, fault: Condition) -> float:
+        """Return for how long a replica that stays broken may keep the work from one that has been repaired."""
+        attempt_s = self.script.attempt_s(fault)
+        if self.script.kind == "supervisor" and fault in SLOW_ERRORS:
+            # A key moves after its second error, and the third call may begin before the others have heard of it.
+            return max(RETRY_S + attempt_s, 2 * attempt_s + GAP_S)
+        return RETRY_S + attempt_s
 
     def _enough_workers_at(self, failed: Sequence[Entry]) -> float:
         """Return when each slot has a worker whose last call has ended. A timeout frees the lease, but no worker."""
@@ -319,12 +326,22 @@ class Judge:
             since = now - self._unnoticed_s
             if any(0 <= now - each.at < hidden_s for each in script.restarts) or self._is_refilling(since, now):
                 continue
-            if since >= 0 and not self._is_backend_down(since, now):
+            if since >= 0 and not self._is_backend_down(since, now) and not self._has_lost_its_errors(now):
                 # After a repair, health may turn green just before the next call ends.
                 for name in self._undone(self._replicas, since, now + RESUMING_S + script.call_s):
                     self._counts["checks that undone work is reported"] += 1
                     if not problems:
                         yield f"health is green at {now:.0f} s, although {name} is not being done"
+
+    def _has_lost_its_errors(self, now: float) -> bool:
+        """A supervisor's errors end with its process. docs/failing-work.md allows a minute to notice the crashes."""
+        if self.script.kind != "supervisor":
+            return False
+        return any(
+            0 <= now - after.began <= RETRY_S + HEALTH_EVERY_S
+            and (Condition.RAISES, Condition.CRASHES) in zip(before.conditions, after.conditions, strict=True)
+            for before, after in pairwise(self.script.phases)
+        )
 
     def _is_refilling(self, since: float, until: float) -> bool:
         """When one slot of a group recovers from a shared outage, the failures in the other are counted afresh."""
