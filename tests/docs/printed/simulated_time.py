@@ -6,6 +6,7 @@ Call ``install`` before importing anything that creates locks.
 
 from __future__ import annotations
 
+import _queue
 import _thread
 import math
 import queue
@@ -148,6 +149,7 @@ def install() -> None:
     vars(_thread).update(allocate_lock=Lock)
     vars(threading).update(Lock=Lock, _allocate_lock=Lock, _CRLock=None, _time=monotonic, Thread=Thread)
     vars(queue).update(SimpleQueue=vars(queue)["_PySimpleQueue"], time=monotonic)
+    vars(_queue).update(SimpleQueue=queue.SimpleQueue)
     # tenure refuses a selector from another module, which it takes for gevent's.
     Selector.__module__ = selectors.__name__
     vars(selectors).update(DefaultSelector=Selector)
