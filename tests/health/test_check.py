@@ -129,6 +129,11 @@ def test_so_is_a_voter_that_responds_but_stores_nothing(stalled_s: float, notice
     assert len(backend_problems(Promises("raft"), facts)) == problems
 
 
+def test_a_voter_that_stalled_and_then_died_is_reported_as_stopped() -> None:
+    text = advice(GroupFacts(("a:1", "b:1", "c:1"), silent_s={"c:1": 979.0}, stalled_s={"c:1": 999.0}))
+    assert "Start it" in text
+
+
 def test_a_refused_voter_is_not_reported_as_stopped() -> None:
     text = advice(GroupFacts(("a:1", "b:1", "c:1"), silent_s={"c:1": 999.0}, refusals={"c:1": "another secret"}))
     assert "another secret" in text

@@ -195,7 +195,8 @@ def _recovery(group: GroupFacts) -> str:
 def _absences(group: GroupFacts) -> Iterator[_Absence]:
     for address, silent_s in group.silent_s.items():
         stalled_s = group.stalled_s.get(address, 0.0)
-        yield _Absence(address, max(silent_s, stalled_s), stalled=stalled_s > silent_s + SILENT_S)
+        still_responds = silent_s <= group.replace_after_s + MISSING_MARGIN_S
+        yield _Absence(address, max(silent_s, stalled_s), stalled=still_responds and stalled_s > silent_s + SILENT_S)
 
 
 def _missing_voters(group: GroupFacts) -> Iterator[_Found]:
@@ -210,7 +211,7 @@ def _missing_message(group: GroupFacts, absence: _Absence) -> str:
         return f"Voter {address} is running but cannot connect, so the group tolerates fewer failures: {refusal}."
     message = f"{absence.text}, so the group tolerates fewer failures."
     if absence.stalled:
-        return f"{message} It responds but stores nothing, so read its log, and check whether its disk is full."
+        return f"{message} It responds, so read its log. Its disk may be full, or it may be receiving a snapshot."
     if not group.wanted_voters:
         remedy = (
             f"if it is permanently lost, run '{program()} members remove {address}', and then start a new "
