@@ -100,7 +100,6 @@ def from_debian(packages: Sequence[str]) -> Path:
 
 
 def etcd() -> str:
-    """The same version that ``.ci/install-tools`` installs for the tests."""
     return from_conda("etcd", "etcd")
 
 

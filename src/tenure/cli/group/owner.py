@@ -90,5 +90,9 @@ def acting_as(owner: Owner | None) -> Iterator[None]:
         except UsageError as error:
             if isinstance(error.__cause__, PermissionError) and os.geteuid() != 0:
                 detail = f"{error.detail} for the user {owner.name}, who owns it or a part of its path"
-                raise UsageError(detail, error.hint) from error
+                hint = (
+                    "let that user own the directory and enter its parents, or use a directory below /root, which for "
+                    "a recovery is a copy, and then move the result into place and give it to the node's user"
+                )
+                raise UsageError(detail, hint) from error
             raise
