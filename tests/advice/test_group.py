@@ -178,9 +178,9 @@ def test_members_of_a_static_group_are_lost(group: Group, operator: Operator, mo
     advice = operator.sees(f"members remove {named(third)}")
     (advice,) = [line for line in advice.splitlines() if f"members remove {named(third)}" in line]
     assert advice.index("members remove") < advice.index("members add"), "operations.md removes a dead node first"
-    operator.follow("backend._missing_voters: members remove", advice)
+    operator.follow("backend._missing_message: members remove", advice)
     group.static(new, peers=[first, second])
-    operator.follow("backend._missing_voters: members add", advice, HOST_PORT=named(new))
+    operator.follow("backend._missing_message: members add", advice, HOST_PORT=named(new))
     operator.sees("no problems")
 
     group.fleet.kill(second, new)
