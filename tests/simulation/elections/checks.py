@@ -196,7 +196,18 @@ class Judge:
             if able := [replica for replica in self._replicas if self._is_able(replica, since, now)]:
                 self._counts["checks that work is done"] += 1
                 for name in self._undone(able, since, now):
-                    yield f"a healthy replica could do {name}, but nobody did from {since:.0f} to {now} s"
+                    if name != f"{NAME}/{BAD_KEY}" or since >= self._bad_key_is_avoided_until():
+                        yield f"a healthy replica could do {name}, but nobody did from {since:.0f} to {now} s"
+
+    def _bad_key_is_avoided_until(self) -> float:
+        """Return when the repaired replicas' backoffs end, if one key has failed everywhere and then only in one.
+
+        A backoff doubles when it has run out, so it is at most one first wait longer than the outage so far.
+        """
+        for outage, after in pairwise(self.script.phases):
+            if outage.is_shared_outage and Condition.RAISES_FOR_ONE_KEY in after.conditions:
+                return outage.ended + min(LONGEST_WAIT_S, outage.ended - outage.began + FIRST_WAIT_S)
+        return -math.inf
 
     def _is_interrupted_twice(self, since: float, until: float) -> bool:
         """Return whether long passes met two handovers in a period. ``_unnoticed`` expects an alarm then."""
@@ -233,6 +244,7 @@ class Judge:
             if fault is Condition.RAISES_TOO_LATE and script.kind != "supervisor":
                 ended = max(ended, self._enough_workers_at(failed))
             due = ended + script.call_s + (self._held_up_s(fault) if fault in after.conditions else RETRY_S)
+            due = max(due, self._bad_key_is_avoided_until() + script.call_s + GAP_S)
             if due == math.inf or self._is_backend_down(outage.ended, due):
                 continue
             self._counts["checks that work resumes after a shared outage"] += 1

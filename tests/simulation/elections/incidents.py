@@ -27,7 +27,11 @@ def with_outage(script: Script, fault: Condition, seconds: float, *, stays_broke
     steps = [(BEFORE_S, tuple(Condition.HEALTHY for _ in replicas)), (seconds, tuple(fault for _ in replicas))]
     if stays_broken is not None:
         after = tuple(fault if each == stays_broken else Condition.HEALTHY for each in replicas)
-        steps.append((120 + 2 * min(script.attempt_s(fault), script.timeout_s), after))
+        broken_s = 120 + 2 * min(script.attempt_s(fault), script.timeout_s)
+        if fault is Condition.RAISES_FOR_ONE_KEY:
+            # The others take the key when their backoffs end, which have grown during the outage.
+            broken_s += seconds
+        steps.append((broken_s, after))
     return replace(script, phases=phases_of(*steps))
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from tests.simulation.elections.checks import GREEN, SPREAD, Judge
 from tests.simulation.elections.incidents import BEFORE_S, healthy, with_outage, with_release
-from tests.simulation.elections.script import Condition, Script, phases_of
+from tests.simulation.elections.script import BAD_KEY, Condition, Script, phases_of
 from tests.simulation.elections.world import World
 
 pytestmark = pytest.mark.timeout(600)
@@ -60,6 +60,15 @@ def test_healthy_replica_takes_over_from_one_that_stays_broken_after_an_outage(b
     script = with_outage(healthy("plain", (1, 1, 1)), Condition.RAISES, 18 * 60, stays_broken=broken)
     ended = script.phases[1].ended
     assert any(ended < at < ended + 60 for at in successes(played(script)))
+
+
+def test_key_that_has_failed_everywhere_leaves_the_only_replica_in_which_it_still_fails() -> None:
+    service = replace(healthy("supervisor", (1, 1)), keys=2, pause_s=60)
+    for broken in range(2):
+        script = with_outage(service, Condition.RAISES_FOR_ONE_KEY, 5 * 60, stays_broken=broken)
+        began, ended, _ = script.phases[2]
+        served_at = [each.at for each in played(script).entries if each.done and each.name.endswith(BAD_KEY)]
+        assert any(began < at < ended for at in served_at)
 
 
 @pytest.mark.shows("O8")
