@@ -63,6 +63,8 @@ def test_work_has_stopped(night: Night) -> None:
     night.reads("consumed a batch", night.worker("consumer"))
     night.sees("no problems")
     night.sees(" led ", "elections")
+    # The report of the first success follows the batch, and only its time ends in Z.
+    night.sees("Z ", "elections")
     night.matches_the_page("consumer: dead", "1 election")
 
 

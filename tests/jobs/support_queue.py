@@ -131,7 +131,14 @@ def workers(target: str, count: int, make: Callable[[tenure.Coordinator], list[A
             jobs = make(stack.enter_context(tenure.connect(target)))
             for job in jobs:
                 stack.enter_context(job)
-        eventually(lambda: len(client.jobs.state(jobs[-1].name).workers) == count, 60, "all workers have registered")
+
+        def all_have_registered() -> bool:
+            # A job registers in the background, and is unknown until then.
+            with contextlib.suppress(tenure.UsageError):
+                return len(client.jobs.state(jobs[-1].name).workers) == count
+            return False
+
+        eventually(all_have_registered, 60, "all workers have registered")
         yield client
 
 
