@@ -22,7 +22,7 @@ from bench.report import ROOT, argument_parser, disk_speed, print_line, surround
 
 ROUNDS = 3
 QUICK_SECONDS = 0.3
-JIT_WARM_UP_S = 10.0
+JIT_WARM_UP_S = 40.0
 MEASURED_WITHIN_S = 60
 PEERS = ("pysyncobj", "redis", "postgresql", "etcd", "zookeeper")
 BASELINE = "tenure-baseline"
