@@ -173,7 +173,9 @@ def test_command_is_unhealthy_at_the_last_of_these_results(
     passed = mock.Mock()
     why = asyncio.run(watch_health(HealthCheck("", 10, 10, 3, start_period_s), {}, passed, mock.Mock()))
     assert why == f"{'became unhealthy' if 'P' in results else 'never became healthy'}: its check hung"
-    assert (checks.await_count, passed.call_count) == (len(results), int("P" in results))
+    assert checks.await_count == len(results)
+    passed_after_s = [10 * number for number, each in enumerate(results, 1) if each == "P"]
+    assert [each.args[0] for each in passed.call_args_list] == passed_after_s
 
 
 @pytest.mark.quick

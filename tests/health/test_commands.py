@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import itertools
+import math
+from typing import NamedTuple
 
 import pytest
 
@@ -21,6 +23,17 @@ FAILURE = "the command exited with status 3"
 STEP_S = 5
 
 
+class Checks(NamedTuple):
+    """A health check, which passes between two times since the command's start."""
+
+    interval_s: float = 10
+    first_s: float = 0
+    last_s: float = math.inf
+
+    def passes_at(self, age_s: float) -> bool:
+        return age_s % self.interval_s == 0 and self.first_s <= age_s <= self.last_s
+
+
 class Replicas:
     """Three replicas that take turns, and report their terms as ``tenure run`` does."""
 
@@ -28,20 +41,21 @@ class Replicas:
         self._fleet = fleet
         self._turns = itertools.cycle([Replica(fleet, f"replica-{number}") for number in range(3)])
 
-    def run(self, seconds: float, outcome: Outcome = Outcome.FAILED, *, starting_s: float = 0) -> list[list[str]]:
-        """Run the command on the next replica, and return the problems at each step.
-
-        With ``starting_s``, it has a health check, which first passes after that time.
-        """
+    def run(
+        self, seconds: float, outcome: Outcome = Outcome.FAILED, *, checks: Checks | None = None
+    ) -> list[list[str]]:
+        """Run the command on the next replica, and return the problems at each step."""
         replica = next(self._turns)
         reporter = replica.reporter
         lease = replica.process.acquire("consumer", lease_time=3600)
         assert lease is not None
         reporter.elected(lease)
+        if checks:
+            reporter.healthy_for(lease, 0.0)
         seen = []
-        for step in range(int(seconds / STEP_S)):
-            if starting_s:
-                reporter.starting(lease, step * STEP_S < starting_s)
+        for age_s in range(0, int(seconds), STEP_S):
+            if checks and checks.passes_at(age_s):
+                reporter.healthy_for(lease, age_s)
             self._fleet.advance(STEP_S)
             seen.append([each for each in self._fleet.problems() if not each.endswith("flapping")])
         reporter.ended(lease, outcome, ChildProcessError(FAILURE))
@@ -141,10 +155,67 @@ def test_run_that_was_long_only_once_does_not_prolong_the_problem(
 def test_command_that_never_passes_its_check_stays_a_problem_until_it_does(fleet: Fleet, start_period_s: float) -> None:
     replicas = Replicas(fleet)
     for _ in range(3):
-        replicas.run(start_period_s, starting_s=start_period_s)
+        replicas.run(start_period_s, checks=Checks(first_s=math.inf))
     # The operator doubles the start period.
-    *before, after = replicas.run(2 * start_period_s + 2 * STEP_S, starting_s=2 * start_period_s + STEP_S)
+    *before, after = replicas.run(2 * start_period_s + STEP_S, checks=Checks(first_s=2 * start_period_s))
     assert (all(problems == FAILING for problems in before), after) == (True, [])
+
+
+@pytest.mark.parametrize(
+    ("checks", "lifetime_s"),
+    [
+        pytest.param(Checks(last_s=25), 650, id="long-grace"),
+        pytest.param(Checks(last_s=200), 830, id="long-grace-and-late-hang"),
+        pytest.param(Checks(160, last_s=185), 650, id="long-interval"),
+    ],
+)
+@pytest.mark.shows("U5")
+def test_command_that_keeps_hanging_pages_without_a_gap_until_it_is_corrected(
+    fleet: Fleet, checks: Checks, lifetime_s: float
+) -> None:
+    replicas = Replicas(fleet)
+    for _ in range(3):
+        replicas.run(lifetime_s, checks=checks)
+    # A rollout that has to wait for the hung command is no sign of health either.
+    for outcome in (Outcome.FAILED, Outcome.CANCELLED):
+        assert all(problems == FAILING for problems in replicas.run(lifetime_s, outcome, checks=checks))
+    corrected = Checks(checks.interval_s)
+    assert replicas.run(STEP_S * 3, checks=corrected) == [FAILING] * 3
+    assert replicas.run(2 * checks.last_s + STEP_S, checks=corrected)[-1] == []
+
+
+@pytest.mark.parametrize(
+    ("checks", "lifetime_s"),
+    [
+        pytest.param(Checks(), 605, id="exits"),
+        pytest.param(Checks(last_s=600), 700, id="hangs"),
+        pytest.param(Checks(160), 645, id="long-interval"),
+        pytest.param(Checks(900), 905, id="very-long-interval"),
+        pytest.param(Checks(first_s=500), 605, id="slow-start"),
+    ],
+)
+@pytest.mark.shows("U5")
+def test_command_that_fails_after_ten_healthy_minutes_does_not_page(
+    fleet: Fleet, checks: Checks, lifetime_s: float
+) -> None:
+    replicas = Replicas(fleet)
+    for _ in range(4):
+        assert not any(replicas.run(lifetime_s, checks=checks))
+
+
+@pytest.mark.parametrize(("interval_s", "proof_s"), [(10, 30), (25, 50), (160, 160)])
+@pytest.mark.shows("T15", "U5")
+def test_short_outage_ends_with_a_check_and_a_slow_orderly_stop_does_not_bring_it_back(
+    fleet: Fleet, interval_s: float, proof_s: float
+) -> None:
+    replicas = Replicas(fleet)
+    for lifetime_s in (240, 0, 0):
+        replicas.run(lifetime_s, checks=Checks(interval_s))
+    # Checking ends when the command is asked to stop.
+    seen = replicas.run(proof_s + 600, Outcome.CANCELLED, checks=Checks(interval_s, last_s=proof_s))
+    seen += replicas.run(200, checks=Checks(interval_s))
+    red = int(proof_s / STEP_S)
+    assert seen == [FAILING] * red + [[]] * (len(seen) - red)
 
 
 def test_rolling_restart_is_no_sign_of_health(fleet: Fleet) -> None:

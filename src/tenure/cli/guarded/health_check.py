@@ -94,10 +94,15 @@ def read_health_check(args: argparse.Namespace) -> HealthCheck | None:
 
 
 async def watch_health(
-    check: HealthCheck, environ: Mapping[str, str], on_first_pass: Callable[[], None], say: Callable[[str], None]
+    check: HealthCheck, environ: Mapping[str, str], on_pass: Callable[[float], None], say: Callable[[str], None]
 ) -> str:
-    """Check a command that has just started, until it is unhealthy. Return how a sentence about it ends."""
-    counts_from = boot_clock() + check.start_period_s
+    """Check a command that has just started, until it is unhealthy. Return how a sentence about it ends.
+
+    Args:
+        on_pass: called after each check that passes, with the seconds since the command started.
+    """
+    began = boot_clock()
+    counts_from = began + check.start_period_s
     has_passed = False
     has_explained_start = False
     failures = 0
@@ -108,8 +113,7 @@ async def watch_health(
         if not failure:
             if failures or not has_passed:
                 say("the health check has passed")
-            if not has_passed:
-                on_first_pass()
+            on_pass(boot_clock() - began)
             has_passed = True
             failures = 0
         elif counts:

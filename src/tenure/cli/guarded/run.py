@@ -18,6 +18,7 @@ import contextlib
 import logging
 import signal
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from tenure._options import Parser, open_coordinator_async, read_tls
@@ -319,9 +320,9 @@ class Runner:
             await watching
 
     async def _stop_if_unhealthy(self, check: HealthCheck, lease: AsyncLease, command: GuardedCommand) -> None:
-        observer = self._candidacy.observer
-        observer.starting(lease, True)
-        failure = await watch_health(check, lease_variables(lease), lambda: observer.starting(lease, False), _say)
+        report_healthy_for = partial(self._candidacy.observer.healthy_for, lease)
+        report_healthy_for(0.0)
+        failure = await watch_health(check, lease_variables(lease), report_healthy_for, _say)
         if not command.stopping.is_set():
             command.unhealthy = failure
             _say("the command is unhealthy; stopping it")
