@@ -14,6 +14,7 @@ worker_class = Worker
 workers = 2
 # Import the code only once. tenure also works without this.
 preload_app = True
+# A shutdown waits for the running calls, so let a long one check its stop event.
 # This covers the slowest call plus TENURE_DRAIN_TIMEOUT, and ends before the platform's grace period.
 graceful_timeout = timeout = 80
 # The container has no writable home directory for this socket.

@@ -81,7 +81,7 @@ def test_standalone_nodes_do_not_reuse_the_data_of_the_first_example() -> None:
 def test_two_processes_lead_with_different_slots(tmp_path: Path) -> None:
     ((option, slot),) = re.findall(r"`(max_leaders=.*?)`.*`(.*?slot)`", read("README.md"))
     program = EXAMPLES["election"].replace('"consumer"', f'"consumer", {option}')
-    program = program.replace("def consume():", f"def consume():\n    print('works on', {slot}, flush=True)")
+    program = program.replace("def consume(stop):", f"def consume(stop):\n    print('works on', {slot}, flush=True)")
     with Reader(tmp_path, free_ports(9)) as reader:
         reader.save("leader.py", program)
         processes = [reader.start("exec python leader.py") for _ in range(2)]

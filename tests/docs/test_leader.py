@@ -1,4 +1,4 @@
-"""Runs two examples of docs/leader.md, and checks the types of all. ``printed/`` runs the others."""
+"""Runs the ranked example of docs/leader.md, and checks the types of all. ``printed/`` runs the others."""
 
 from __future__ import annotations
 
@@ -23,30 +23,13 @@ def consume_batch():
     print("batch begins", flush=True)
     time.sleep(0.5)
 """
-# Without a timeout, a handover would cancel a close that takes this long.
-LIBRARY_SHOP = """
-import asyncio
-
-def note(event):
-    with open("record", "a") as record:
-        print(event, file=record)
-
-class Feed:
-    async def close(self):
-        await asyncio.sleep(11)
-        note("closed")
-
-async def start_price_feed():
-    note("started")
-    return Feed()
-"""
 TYPED_SHOP = """
-class Feed:
-    async def close(self) -> None: ...
-
 def consume_batch() -> None: ...
 async def handle_batch() -> None: ...
-async def start_price_feed() -> Feed: return Feed()
+def next_message() -> str | None: ...
+def send(message: str) -> None: ...
+def mark_as_sent(message: str) -> None: ...
+def tenants_in(shard: int, shards: int) -> list[str]: return []
 def list_tenants() -> list[str]: return []
 def aggregate(tenant: str) -> None: ...
 def publish(id: int, payload: str) -> None: ...
@@ -78,29 +61,14 @@ def test_ranked_consumer_runs_on_the_preferred_replica(tmp_path: Path) -> None:
         wait_for_more(second, "batch begins")
 
 
-def test_library_is_closed_before_the_next_leader_starts_it(tmp_path: Path) -> None:
-    def events() -> list[str]:
-        return (tmp_path / "record").read_text().split()
-
-    with Reader(tmp_path, TENURE_CONNECT="sqlite:///tenure.db", TENURE_TIMEOUT="30") as reader:
-        reader.save("record", "")
-        reader.save("shop.py", LIBRARY_SHOP)
-        reader.save("app.py", EXAMPLES["library"])
-        first = reader.start("exec python app.py")
-        eventually(events, 60, "the first replica leads")
-        reader.start("exec python app.py")
-        first.process.send_signal(signal.SIGTERM)
-        eventually(lambda: events().count("started") == 2, 60, "the second replica leads")
-        assert (events(), first.process.wait(60)) == (["started", "closed", "started"], 0)
-
-
 def test_printed_loops_pass_strict_mypy_and_pyright(tmp_path: Path) -> None:
     pytest.importorskip("mypy")
     pytest.importorskip("psycopg")
     programs = {
         **EXAMPLES,
         "supervisor": examples("docs/supervisor.md")["endless"],
-        "relay": examples("docs/outbox.md")["relay"],
+        "shards": examples("docs/supervisor.md")["shards"],
+        "relay": examples("docs/outbox.md")["relay"] + examples("docs/outbox.md")["drain"],
     }
     (tmp_path / "shop.py").write_text(TYPED_SHOP)
     for name, text in programs.items():

@@ -39,7 +39,7 @@ def lose_a_reply(monkeypatch: pytest.MonkeyPatch, which: int) -> None:
 def with_pid_output(program: str) -> str:
     """Patch an example's leader function to print more often and to include its process id."""
     line = '__import__("os").write(1, b"prices refreshed by %d\\n" % __import__("os").getpid())'
-    return program.replace('print("prices refreshed", flush=True)', line).replace("pause=1)", "pause=0.1)")
+    return program.replace('print("prices refreshed", flush=True)', line).replace("pause=1,", "pause=0.1,")
 
 
 # Append this to ``wsgi.py``. The check has no race, because starting the background work waits for its thread.

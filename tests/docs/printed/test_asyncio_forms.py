@@ -82,16 +82,18 @@ async def consume(stop):
         tasks.create_task(stop.wait(30))
 """
 REPEATED_TASK_GROUP = """
-async def work():
+async def work(stop):
     for _ in range(100):
+        if stop.is_set():
+            return
         await ASYNC_WORK()
         tenure.heartbeat()
 
 @tenure.aio.leader(coordinator, "consumer", timeout=60, pause=1)
-async def consume():
+async def consume(stop):
     async with asyncio.TaskGroup() as tasks:
-        tasks.create_task(work())
-        tasks.create_task(asyncio.sleep(30))
+        tasks.create_task(work(stop))
+        tasks.create_task(stop.wait(30))
 """
 NEEDS_TASK_GROUP = pytest.mark.skipif(sys.version_info < (3, 11), reason="TaskGroup is new in Python 3.11")
 FORMS = [

@@ -27,10 +27,10 @@ LOOPS = {
 
 def program(form: str, name: str, lease_time: int) -> str:
     """Return the README's program in one of its forms. It is a client, because a frozen node could elect nobody."""
-    head, body, tail = re.split(r"def consume\(\):\n((?: .*\n)+)", examples("README.md")["election"])
+    head, body, tail = re.split(r"def consume\(stop\):\n((?: .*\n)+)", examples("README.md")["election"])
     head = re.sub(r"tenure\.join\(.*", "tenure.connect(timeout=30)", head)
     head = head.replace('"consumer"', f"{name!r}, lease_time={lease_time}")
-    function = f"def consume():\n{RECORD}{body}"
+    function = f"def consume(stop):\n{RECORD}{body}"
     if form in LOOPS:
         head = head.replace(", pause=1", "")
         function = LOOPS[form] + textwrap.indent(f"{RECORD}{body}    tenure.heartbeat()\n", "    ")
