@@ -18,6 +18,7 @@ from typing import Any, Final, Protocol
 
 from tenure.core.api.coordinator import AsyncBaseCoordinator, BaseCoordinator
 from tenure.electors import unstarted
+from tenure.electors.leadership.service import wait_for_shutdown
 from tenure.electors.life_cycle import Service
 from tenure.electors.runs.background import background
 from tenure.runtime.errors import UsageError
@@ -41,7 +42,7 @@ class AsyncCloseable(Protocol):
 
 
 class ServiceGroup:
-    """Services that shut down together, which takes as long as the slowest of them needs."""
+    """Services that shut down together at the end of a ``with`` block, which waits for the slowest of them."""
 
     def __init__(self) -> None:
         self._stops: list[Callable[[], object]] = []
@@ -58,11 +59,19 @@ class ServiceGroup:
         for stop in self._stops:
             stop()
 
-    async def close(self) -> None:
-        """Stop all services, and wait for the work that is in progress."""
+    async def __aenter__(self) -> None:
+        pass
+
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self.stop()
         # During an outage, each wait may last until its own timeout.
-        await asyncio.gather(*(wait() for wait in self._waits))
+        await wait_for_shutdown(asyncio.gather(*(wait() for wait in self._waits)), error)
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        background().wait(self.__aexit__(kind, error, trace))
 
 
 def serve(*services: Closeable) -> None:
@@ -90,20 +99,21 @@ def serve(*services: Closeable) -> None:
     signals: queue.SimpleQueue[None] = queue.SimpleQueue()
     group = ServiceGroup()
     request_stop = functools.partial(signals.put, None)
-    with _on_signal(signal.SIGTERM, request_stop), contextlib.ExitStack() as resources:
-        try:
-            with _on_signal(signal.SIGINT, request_stop):
-                for each in managed:
-                    each.start()
-                    each.add_to(group)
-                    if each.is_resource:
-                        resources.callback(each.target.close)
-                unstarted.check_served(services)
-                while True:
-                    with contextlib.suppress(queue.Empty):
-                        return signals.get(timeout=_POLL_S)
-        finally:
-            background().wait(group.close())
+    with (
+        _on_signal(signal.SIGTERM, request_stop),
+        contextlib.ExitStack() as resources,
+        group,
+        _on_signal(signal.SIGINT, request_stop),
+    ):
+        for each in managed:
+            each.start()
+            each.add_to(group)
+            if each.is_resource:
+                resources.callback(each.target.close)
+        unstarted.check_served(services)
+        while True:
+            with contextlib.suppress(queue.Empty):
+                return signals.get(timeout=_POLL_S)
 
 
 async def serve_async(*services: Closeable | AsyncCloseable) -> None:
@@ -115,7 +125,7 @@ async def serve_async(*services: Closeable | AsyncCloseable) -> None:
     request_stop = functools.partial(loop.call_soon_threadsafe, stop.cancel)
     async with contextlib.AsyncExitStack() as resources:
         resources.enter_context(_on_signal(signal.SIGTERM, request_stop))
-        try:
+        async with group:
             with _on_signal(signal.SIGINT, request_stop):
                 for each in managed:
                     if inspect.isawaitable(starting := each.start()):
@@ -126,8 +136,6 @@ async def serve_async(*services: Closeable | AsyncCloseable) -> None:
                 unstarted.check_served(services)
                 while not stop.done():
                     await asyncio.wait({stop}, timeout=_POLL_S)
-        finally:
-            await group.close()
 
 
 class _Managed:

@@ -179,9 +179,10 @@ def test_the_waits_for_services_overlap() -> None:
         services = ServiceGroup()
         services.add(lambda: None, lambda: meet(first_is_awaited, second_is_awaited))
         services.add(lambda: None, lambda: meet(second_is_awaited, first_is_awaited))
-        await asyncio.wait_for(services.close(), 30)
+        async with services:
+            pass
 
-    asyncio.run(main())
+    asyncio.run(asyncio.wait_for(main(), 30))
 
 
 def test_worker_that_a_served_job_forks_ends_on_term(group: NodeGroup) -> None:

@@ -9,18 +9,22 @@ import asyncio
 import contextvars
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, Generic, TypeVar, cast
 
 from tenure.core.api.lease import AsyncLease
 from tenure.electors import context, unstarted
 from tenure.electors.leadership.calls import current_call
+from tenure.electors.leadership.stopping import SLOW_STOP_S
 from tenure.electors.life_cycle import Service
 from tenure.electors.runs.background import background
+from tenure.runtime import logs
 from tenure.runtime.errors import UsageError
 from tenure.runtime.forks import exit_forked_child, this_process
 from tenure.runtime.io_thread import on_io_thread, threads_stopped
 from tenure.runtime.thread_pool import ThreadPool, run_in_pool
+
+logger = logs.Logger(__name__)
 
 T = TypeVar("T")
 S = TypeVar("S", bound="ServiceTask")
@@ -179,7 +183,7 @@ class AsyncService(ServiceOwner[S]):
             # A coroutine that is being closed must not await.
             self._begin_closing()
         else:
-            await self.close()
+            await wait_for_shutdown(self.close(), error)
 
 
 class BlockingService(ServiceOwner[S]):
@@ -215,19 +219,22 @@ class BlockingService(ServiceOwner[S]):
             wait: wait for the release. It is ignored in the work, in a callback and on an I/O thread, where waiting
                 would deadlock.
         """
+        self._close(wait=wait)
+
+    def _close(self, *, wait: bool, error: BaseException | None = None) -> None:
         self._closed = True
         service = self._service
         if service is not None and this_process() is self._started_in and not threads_stopped():
             unstarted.note_closed(service.name)
             background().call(service.stop)
             if wait and not service.runs_caller() and not on_io_thread():
-                background().wait(service.ended())
+                background().wait(wait_for_shutdown(service.ended(), error))
 
     def __enter__(self: Owner) -> Owner:
         return self._enter()
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        self.close()
+        self._close(wait=True, error=error)
 
     def _begin_closing(self) -> None:
         self.close(wait=False)
@@ -244,6 +251,27 @@ class BlockingService(ServiceOwner[S]):
                 f"this {self._noun} was started in the parent of this process", f"start a {self._noun} after the fork"
             )
         return background().wait(work)
+
+
+async def wait_for_shutdown(shutdown: Awaitable[object], error: BaseException | None) -> None:
+    """Wait for a shutdown, and log the ``error`` that has caused it if that takes long.
+
+    Python prints an exception only after its ``with`` blocks have ended, and a shutdown waits for the running calls. If
+    one of those never returns, nobody would see the exception.
+    """
+    is_successful_exit = isinstance(error, SystemExit) and not error.code
+    if error is None or is_successful_exit or isinstance(error, (KeyboardInterrupt, asyncio.CancelledError)):
+        await shutdown
+        return
+    timer = asyncio.get_running_loop().call_later(SLOW_STOP_S, _log_waiting_error, error)
+    try:
+        await shutdown
+    finally:
+        timer.cancel()
+
+
+def _log_waiting_error(error: BaseException) -> None:
+    logger.error("work.delays_exception hint=this exception propagates once the running work has ended", exc_info=error)
 
 
 class FunctionExited(RuntimeError):
