@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import signal
 import sys
 from collections.abc import Iterator
@@ -124,11 +125,12 @@ async def consume(stop):
         else:
             await stop.wait(1)
 """
-# Its heartbeats raise once the call is 10 seconds old.
 PAUSE = """
 @tenure.aio.leader(coordinator, "orders", pause=1, timeout=60)
-async def consume():
+async def consume(stop):
     for batch in batches():
+        if stop.is_set():
+            break
         acknowledge(batch, await asyncio.gather(*map(send_async, batch), return_exceptions=True))
 """
 NEEDS_TASK_GROUP = pytest.mark.skipif(sys.version_info < (3, 11), reason="TaskGroup is new in Python 3.11")
@@ -140,7 +142,7 @@ NEEDS_TASK_GROUP = pytest.mark.skipif(sys.version_info < (3, 11), reason="TaskGr
     [
         pytest.param(THREADS, id="to_thread"),
         pytest.param(TASK_GROUP, id="TaskGroup", marks=NEEDS_TASK_GROUP),
-        pytest.param(PAUSE, id="pause", marks=pytest.mark.campaign),
+        pytest.param(PAUSE, id="pause"),
     ],
 )
 def test_sigterm_loses_no_message(replicas: Replicas, consumer: str) -> None:
@@ -162,6 +164,113 @@ def test_consumer_that_ignores_stop_loses_no_message_and_is_logged(replicas: Rep
     eventually(lambda: "leader.stop_delayed" in leader.printed(), 60.0, "the log says what the shutdown waits for")
     assert replicas.noted("acknowledged") <= replicas.noted("sent", leader)
     assert not replicas.noted("sent", standby)
+
+
+# The first leader works from the signal on. Its backlog takes 12 seconds, by when the log has mentioned the call.
+LONG_CALL = """
+SEND_S = float(os.environ.get("SEND_S", "0"))
+
+def backlog():
+    with open("record") as record:
+        settled = {int(line.split()[1]) for line in record if line.startswith(("saved", "given_up"))}
+    return [each for each in range(240) if each not in settled]
+
+async def send(message):
+    tenure.heartbeat()
+    note("begins", message)
+    while not os.path.exists("terminated"):
+        await asyncio.sleep(0.05)
+    await asyncio.sleep(SEND_S)
+    note("sent", message)
+"""
+SAVES_AT_THE_END = """
+    turn, sent = asyncio.Semaphore(5), []
+
+    async def handle(message):
+        async with turn:
+            if not STOPPED:
+                await send(message)
+                sent.append(message)
+
+    try:
+        await asyncio.gather(*map(handle, backlog()))
+    finally:
+        await asyncio.sleep(0.1)
+        for message in sent:
+            note("saved", message)
+"""
+GIVES_UP = """
+    queue = backlog()
+
+    async def work():
+        while queue and not STOPPED:
+            message = queue.pop(0)
+            try:
+                await asyncio.wait_for(send(message), 600)
+            except Exception:
+                note("given_up", message)
+            else:
+                note("saved", message)
+
+    await asyncio.gather(*(work() for _ in range(5)))
+"""
+REQUEUES = """
+    queue = backlog()
+
+    async def handle(message):
+        try:
+            await send(message)
+        except Exception:
+            queue.append(message)
+
+    while queue and not STOPPED:
+        batch, queue[:5] = queue[:5], []
+        async with asyncio.TaskGroup() as group:
+            for message in batch:
+                group.create_task(handle(message))
+        for message in set(batch) - set(queue):
+            note("saved", message)
+"""
+ONE_THREAD = """
+    def send_all():
+        for message in backlog():
+            if STOPPED:
+                return
+            note("begins", message)
+            while not os.path.exists("terminated"):
+                time.sleep(0.05)
+            time.sleep(SEND_S / 5)
+            note("sent", message)
+            note("saved", message)
+
+    await asyncio.to_thread(send_all)
+"""
+
+
+@pytest.mark.parametrize("parameter", ["stop", pytest.param("", id="no_stop", marks=pytest.mark.campaign)])
+@pytest.mark.parametrize(
+    "body",
+    [
+        pytest.param(SAVES_AT_THE_END, id="finally", marks=pytest.mark.shows("U1")),
+        pytest.param(GIVES_UP, id="wait_for", marks=pytest.mark.shows("U2")),
+        pytest.param(REQUEUES, id="TaskGroup", marks=[pytest.mark.shows("U2"), NEEDS_TASK_GROUP]),
+        pytest.param(ONE_THREAD, id="to_thread", marks=pytest.mark.shows("U3")),
+    ],
+)
+def test_sigterm_in_a_long_call_repeats_and_loses_no_message(replicas: Replicas, body: str, parameter: str) -> None:
+    function = f'@tenure.aio.leader(coordinator, "orders", pause=1)\nasync def consume({parameter}):{body}'
+    program = LONG_CALL + function.replace("STOPPED", "stop.is_set()" if parameter else "False") + SERVE
+    leader, standby = replicas.start_pair(program, SLOW)
+    leader.process.send_signal(signal.SIGTERM)
+    replicas.reader.save("terminated", "")
+    assert_clean_exit(leader)
+    eventually(lambda: len(replicas.noted("saved") | replicas.noted("given_up")) == 240, 60.0, "the backlog is gone")
+    eventually(lambda: "leader.elected" in standby.printed(), 60.0, "the standby leads")
+    assert not replicas.noted("given_up")
+    assert sorted(int(what) for event, what, _ in replicas.events() if event == "sent") == list(range(240))
+    workers = [pid for pid, _ in itertools.groupby(pid for _, _, pid in replicas.events())]
+    assert workers == [leader.process.pid, standby.process.pid][: 2 if parameter else 1]
+    assert ("leader.stop_delayed" in leader.printed()) == (not parameter)
 
 
 SUPERVISOR = """

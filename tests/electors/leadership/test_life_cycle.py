@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import re
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -97,3 +100,47 @@ with service as entered: print(entered.is_leader)
 @pytest.mark.full
 def test_type_checker_knows_the_results_of_leader(tmp_path: Path) -> None:
     assert rejected_lines(TYPED, tmp_path) == {11}
+
+
+FORMS = """
+import threading
+from collections.abc import AsyncIterator
+import tenure
+from tenure.integrations import django
+
+def work() -> None: ...
+def work_until(stop: threading.Event) -> None: ...
+def serve(key: str) -> None: ...
+def serve_until(key: str, stop: threading.Event) -> None: ...
+async def work_async() -> None: ...
+async def serve_async(key: str) -> None: ...
+async def serve_async_until(key: str, stop: tenure.aio.StopEvent) -> None: ...
+async def numbers() -> AsyncIterator[int]: yield 1
+async def work_async_until(stop: tenure.aio.StopEvent) -> None:
+    async for number in stop.iterate(numbers()):
+        number.bit_length()
+        len(number)  # Wrong.
+
+coordinator = tenure.local()
+tenure.leader(coordinator, "a", pause=1)(work).start()
+tenure.leader(coordinator, "a", pause=1)(work_until).start()
+tenure.leader(coordinator, "a", pause=1)(serve)  # Wrong.
+tenure.aio.leader(coordinator, "a", pause=1)(work_async).start()
+tenure.aio.leader(coordinator, "a", pause=1)(work_async_until).start()
+tenure.Supervisor(coordinator, "keys", serve)
+tenure.Supervisor(coordinator, "keys", serve_until, pause=1)
+tenure.aio.Supervisor(coordinator, "keys", serve_async)
+tenure.aio.Supervisor(coordinator, "keys", serve_async_until, pause=1)
+django.leader("a", pause=1)(work_until).function(threading.Event())
+django.supervisor("a", keys="keys", pause=1)(serve_until)("key", threading.Event())
+"""
+
+
+@pytest.mark.full
+def test_functions_with_and_without_stop_pass_strict_type_checks(tmp_path: Path) -> None:
+    pytest.importorskip("mypy")
+    wrong = {number for number, line in enumerate(FORMS.splitlines(), 1) if line.endswith("# Wrong.")}
+    assert rejected_lines(FORMS, tmp_path, mode="strict") == wrong
+    command = [sys.executable, "-m", "mypy", "--strict", "program.py"]
+    mypy = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert set(map(int, re.findall(r"program.py:(\d+): error", mypy.stdout))) == wrong, mypy.stdout

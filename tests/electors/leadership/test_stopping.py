@@ -1,4 +1,4 @@
-"""When and how a planned handover ends a call, in simulated time."""
+"""How a handover or a lost lease ends a call, in simulated time."""
 
 from __future__ import annotations
 
@@ -9,9 +9,7 @@ import sys
 import pytest
 
 import tenure
-from tenure.electors.leadership.refusals import REFUSED_HEARTBEATS_MAX
-from tenure.electors.leadership.stopping import CallRules, stop_times
-from tenure.electors.reports.status import request_step_down
+from tenure.electors.reports.status import read_elections, request_step_down
 from tests.electors.leadership.support import NAME
 from tests.electors.leadership.support_simulated import (
     STOP,
@@ -27,110 +25,100 @@ from tests.electors.leadership.support_simulated import (
 from tests.simulation.elections.worker import hang_for
 
 BOTH_TOOLS = pytest.mark.parametrize("tool", ["leader", "supervisor"])
-
-
-@pytest.mark.parametrize(("call_s", "handover_s"), [(6, 6), (60, 10)])
-def test_closing_lets_a_repeated_call_finish_or_stops_it_at_a_heartbeat(
-    service: Service, caplog: pytest.LogCaptureFixture, call_s: int, handover_s: int
-) -> None:
-    first = Replica(service, lambda: consume(call_s), pause=0)
-    second = Replica(service, succeed, pause=60)
-    first.close()
-    service.wait(15)
-    assert handover_s <= second.times[0] - first.times[0] < handover_s + 2
-    assert len(first.times) == 1
-    assert "work_failed" not in caplog.text
+BOTH_FORMS = pytest.mark.parametrize("pause", [None, 1])
 
 
 @pytest.mark.quick
-@pytest.mark.parametrize(
-    ("pause", "timeout", "is_closing", "began_at", "heartbeat_at", "due_at", "cancel_at"),
-    [
-        # Endless calls.
-        (None, None, True, -1000, -1000, 100, 110),
-        (None, None, False, 0, 105, 100, 115),
-        (None, 60, False, 0, 99, 100, 161),
-        (None, 60, True, 0, 41, 100, 103),
-        # Repeated calls that are wanted elsewhere.
-        (1, None, False, 96, 96, 106, 698),
-        (1, None, False, 0, 99, 100, 701),
-        (1, 60, False, 96, 99, 156, 161),
-        # Repeated calls at a shutdown.
-        (1, None, True, 96, 96, 106, 110),
-        (1, None, True, 96, 105, 106, 115),
-        (1, 60, True, 96, 99, 106, 161),
-        (1, 5, True, 96, 99, 101, 106),
-    ],
-)
-def test_when_a_call_is_stopped_if_that_is_asked_at_100(
-    pause: int | None,
-    timeout: int | None,
-    is_closing: bool,
-    began_at: int,
-    heartbeat_at: int,
-    due_at: float,
-    cancel_at: float,
+@BOTH_TOOLS
+@pytest.mark.parametrize(("takes_stop", "handover_s"), [(True, 2), (False, 200)])
+def test_repeated_call_ends_at_its_stop_or_finishes_without_an_alarm(
+    service: Service, caplog: pytest.LogCaptureFixture, tool: str, takes_stop: bool, handover_s: int
 ) -> None:
-    rules = CallRules(pause, timeout, late_after_s=600)
-    times = stop_times(rules, is_closing=is_closing, asked_at=100, began_at=began_at, heartbeat_at=heartbeat_at)
-    assert times == (due_at, cancel_at)
+    first = Replica(service, lambda: consume(200), tool, takes_stop=takes_stop, pause=0, timeout=5)
+    service.wait(1)
+    first.close()
+    second = Replica(service, succeed, tool, pause=60)
+    assert problems_during(service, handover_s + 10) == {""}
+    assert handover_s <= round(second.times[0] - first.times[0]) < handover_s + 3
+    assert len(first.times) == 1
+    assert [each.split()[0] for each in caplog.messages] == ([] if takes_stop else [f"{tool}.stop_delayed"])
+
+
+@pytest.mark.parametrize(
+    ("takes_stop", "raises", "outcome"),
+    [(True, False, "none"), (True, True, "none"), (False, False, "success"), (False, True, "failure")],
+)
+def test_call_that_ends_during_a_handover_has_an_outcome_only_if_it_has_no_stop(
+    service: Service, takes_stop: bool, raises: bool, outcome: str
+) -> None:
+    async def work() -> None:
+        await consume(5)
+        await (fail() if raises else succeed())
+
+    Replica(service, work, takes_stop=takes_stop, pause=1).close()
+    service.wait(20)
+    (status,) = service.do(read_elections(service.coordinator))
+    assert (bool(status.last_success), bool(status.last_error)) == (outcome == "success", outcome == "failure")
 
 
 @pytest.mark.shows("Q1", "Q2")
-@pytest.mark.parametrize(
-    ("batch_s", "timeout", "ending", "handover_s"),
-    [(50, 60, None, 50), (10, None, None, 10), (12, None, asyncio.CancelledError, 11)],
-)
-def test_endless_coroutine_finishes_its_step_or_is_cancelled(
-    service: Service, batch_s: int, timeout: int | None, ending: type | None, handover_s: int
+@BOTH_FORMS
+@pytest.mark.parametrize(("timeout", "ending", "handover_s"), [(None, None, 50), (20, asyncio.CancelledError, 21)])
+def test_only_its_timeout_cancels_a_silent_coroutine(
+    service: Service, pause: int | None, timeout: int | None, ending: type | None, handover_s: int
 ) -> None:
     endings = []
 
     async def work() -> None:
         try:
-            while not is_stopped():
-                await asyncio.sleep(batch_s)
-                tenure.heartbeat()
+            await asyncio.sleep(50)
         finally:
-            endings.append(sys.exc_info()[0])
+            endings.append((sys.exc_info()[0], service.timeline.now))
 
-    first = Replica(service, work, timeout=timeout)
-    second = Replica(service, consume)
+    first = Replica(service, work, pause=pause, timeout=timeout)
+    second = Replica(service, consume, pause=pause)
     first.close()
     service.wait(55)
-    assert (endings, round(second.times[0] - first.times[0])) == ([ending], handover_s)
+    ((error, ended_at),) = endings
+    assert (error, ended_at - first.times[0]) == (ending, pytest.approx(handover_s, abs=1))
+    assert second.times[0] >= ended_at
 
 
-@pytest.mark.parametrize(("call_s", "is_cancelled"), [(9, False), (25, True)])
-def test_cancellation_at_a_shutdown_is_logged(
-    service: Service, caplog: pytest.LogCaptureFixture, call_s: int, is_cancelled: bool
-) -> None:
-    Replica(service, lambda: asyncio.sleep(call_s), pause=1).close()
-    service.wait(15)
-    assert [each.split()[0] for each in caplog.messages] == ["work.cancelled"] * is_cancelled
-
-
-def test_log_names_a_silent_coroutine_before_it_is_cancelled(
-    service: Service, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize("reason", ["step-down", "closing"])
+@pytest.mark.parametrize(
+    ("pause", "takes_stop", "late_after"), [(None, True, 600), (1, True, 600), (1, False, 600), (1, False, 2)]
+)
+def test_log_says_where_the_function_is_after_ten_seconds(
+    service: Service,
+    caplog: pytest.LogCaptureFixture,
+    reason: str,
+    pause: int | None,
+    takes_stop: bool,
+    late_after: int,
 ) -> None:
     async def serve_forever() -> None:
         await asyncio.Event().wait()
 
-    first = Replica(service, serve_forever)
-    second = Replica(service, consume)
-    first.close()
+    replica = Replica(service, serve_forever, takes_stop=takes_stop, pause=pause, late_after=late_after)
+    Replica(service, consume, pause=pause)
+    service.wait(5)
+    caplog.clear()
+    if reason == "closing":
+        replica.close()
+    else:
+        service.do(request_step_down(service.coordinator, NAME))
     service.wait(8)
     assert not caplog.text
-    service.wait(3)
-    assert second.runner.is_leader
+    service.wait(2 if reason == "closing" else 5)
     assert "make the function return when stop is set" in caplog.text
+    assert ("add a last parameter named stop" in caplog.text) == (not takes_stop)
     assert ", in serve_forever\n" in caplog.text
 
 
 @BOTH_TOOLS
-@pytest.mark.parametrize("pause", [None, 1])
-def test_shutdown_waits_without_an_alarm_for_a_step_that_the_timeout_allows(
-    service: Service, tool: str, pause: int | None
+@pytest.mark.parametrize(("pause", "timeout"), [(None, 300), (1, 300), (1, None)])
+def test_shutdown_waits_without_an_alarm_for_a_step_that_its_limits_allow(
+    service: Service, tool: str, pause: int | None, timeout: int | None
 ) -> None:
     finished = []
 
@@ -142,9 +130,9 @@ def test_shutdown_waits_without_an_alarm_for_a_step_that_the_timeout_allows(
         finally:
             await asyncio.sleep(5)
 
-    first = Replica(service, work, tool, pause=pause, timeout=300)
+    first = Replica(service, work, tool, takes_stop=True, pause=pause, timeout=timeout)
     first.close()
-    second = Replica(service, consume, tool, pause=pause, timeout=300)
+    second = Replica(service, consume, tool, pause=pause, timeout=timeout)
     assert problems_during(service, 115) == {""}
     assert [each < second.times[0] for each in finished] == [True]
 
@@ -162,27 +150,9 @@ def test_call_that_ignores_a_handover_is_reported_before_its_timeout(service: Se
     assert service.problems() == ["hung"]
 
 
-@pytest.mark.shows("Q3")
-@BOTH_TOOLS
-def test_handover_also_ends_a_gathered_loop_that_sends_no_heartbeats(service: Service, tool: str) -> None:
-    flushes = []
-
-    async def flush() -> None:
-        while True:
-            await asyncio.sleep(1)
-            flushes.append(service.timeline.now)
-
-    first = Replica(service, lambda: asyncio.gather(consume(), flush()), tool, pause=None)
-    service.wait(5)
-    first.close()
-    second = Replica(service, consume, tool, pause=None)
-    service.wait(20)
-    assert flushes[-1] <= second.times[0]
-
-
 @pytest.mark.shows("S6")
 @BOTH_TOOLS
-@pytest.mark.parametrize("pause", [None, 1])
+@BOTH_FORMS
 def test_loop_that_catches_every_exception_begins_no_further_step(
     service: Service, tool: str, pause: int | None
 ) -> None:
@@ -195,7 +165,7 @@ def test_loop_that_catches_every_exception_begins_no_further_step(
                 await asyncio.sleep(20)
                 tenure.heartbeat()
 
-    first = Replica(service, loop, tool, pause=pause, timeout=60)
+    first = Replica(service, loop, tool, takes_stop=True, pause=pause, timeout=60)
     first.close()
     second = Replica(service, consume, tool, pause=pause, timeout=60)
     assert problems_during(service, 25) == {""}
@@ -204,17 +174,18 @@ def test_loop_that_catches_every_exception_begins_no_further_step(
 
 
 @BOTH_TOOLS
+@BOTH_FORMS
 @pytest.mark.parametrize("timeout", [None, 30])
 def test_loop_that_ignores_stop_keeps_its_lease_and_is_reported(
-    service: Service, caplog: pytest.LogCaptureFixture, tool: str, timeout: int | None
+    service: Service, caplog: pytest.LogCaptureFixture, tool: str, pause: int | None, timeout: int | None
 ) -> None:
     async def work() -> None:
         while True:
             await asyncio.sleep(5)
             tenure.heartbeat()
 
-    Replica(service, work, tool, pause=None, timeout=timeout).close()
-    second = Replica(service, consume, tool, pause=None)
+    Replica(service, work, tool, takes_stop=True, pause=pause, timeout=timeout).close()
+    second = Replica(service, consume, tool, pause=pause)
     service.wait(10)
     assert f"{tool}.stop_delayed" in caplog.text
     service.wait(60)
@@ -236,106 +207,52 @@ def test_work_that_was_done_during_a_slow_handover_is_not_overdue_afterwards(ser
     assert problems_during(service, 40) == {""}
 
 
-@pytest.mark.shows("T1")
-def test_no_handler_of_a_repeated_call_is_cancelled_by_the_refusals_of_the_others(service: Service) -> None:
-    results: list[object] = []
-
-    async def work() -> None:
-        await asyncio.sleep(15)
-        results.extend(await asyncio.gather(*(consume(1) for _ in range(20)), return_exceptions=True))
-
-    Replica(service, work, pause=1, timeout=60).close()
-    service.wait(20)
-    assert [type(each) for each in results] == [tenure.NotLeaderError] * 20
-
-
-@pytest.mark.parametrize("step", ["wait_for", "task", "gather"])
-def test_repeated_call_that_goes_on_in_new_tasks_after_its_refusals_is_cancelled(service: Service, step: str) -> None:
+@pytest.mark.parametrize("step", ["direct", "wait_for", "task", "gather"])
+def test_call_that_swallows_the_cancellation_of_a_lost_lease_is_cancelled_by_its_heartbeats(
+    service: Service, step: str
+) -> None:
     errors: list[Exception] = []
     acknowledged: list[object] = []
 
     async def work() -> None:
+        with contextlib.suppress(asyncio.CancelledError):
+            await asyncio.sleep(3600)
         while len(errors) < 1000:
             try:
                 if step == "gather":
                     results = await asyncio.gather(consume(1), consume(1), return_exceptions=True)
                     errors.extend(each for each in results if isinstance(each, Exception))
                     acknowledged.extend(each for each in results if not isinstance(each, Exception))
+                elif step == "wait_for":
+                    acknowledged.append(await asyncio.wait_for(consume(1), 30))
                 else:
-                    await (asyncio.wait_for(consume(1), 30) if step == "wait_for" else asyncio.create_task(consume(1)))
+                    acknowledged.append(await (consume(1) if step == "direct" else asyncio.create_task(consume(1))))
             except Exception as error:
                 errors.append(error)
 
-    Replica(service, work, pause=1)
-    second = Replica(service, succeed, pause=60)
-    service.wait(15)
-    service.do(request_step_down(service.coordinator, NAME))
-    assert problems_during(service, 10) == {""}
-    assert second.times
-    assert len(errors) <= REFUSED_HEARTBEATS_MAX + 2
-    assert not any(acknowledged)
+    replica = Replica(service, in_turn(work, succeed), pause=1)
+    replica.process.freeze(15)
+    service.wait(25)
+    assert (len(errors), acknowledged) == (0 if step == "gather" else 1, [])
+    assert len(set(replica.tokens)) == 2
 
 
-@pytest.mark.parametrize("in_new_task", [False, True])
-def test_handlers_that_are_refused_in_turn_do_not_interrupt_one_that_is_working(
-    service: Service, in_new_task: bool
-) -> None:
-    finished = []
+def test_loop_that_is_left_behind_never_takes_a_refused_handler_for_a_finished_one(service: Service) -> None:
+    results: list[object] = []
 
-    async def send(seconds: int) -> None:
-        tenure.heartbeat()
-        await asyncio.sleep(seconds)
+    async def left_behind() -> None:
+        for _ in range(3):
+            await asyncio.sleep(1)
+            results.extend(await asyncio.gather(*(consume(1) for _ in range(20)), return_exceptions=True))
 
-    async def handle(turn: asyncio.Semaphore, seconds: int) -> None:
-        async with turn:
-            await (asyncio.create_task(send(seconds)) if in_new_task else send(seconds))
-
-    async def work() -> None:
-        turn = asyncio.Semaphore(2)
-        results = await asyncio.gather(handle(turn, 30), *(handle(turn, 1) for _ in range(50)), return_exceptions=True)
-        finished.append((results[0], type(results[-1])))
-
-    Replica(service, work, pause=1, timeout=60).close()
-    service.wait(35)
-    assert finished == [(None, tenure.NotLeaderError)]
-
-
-def test_handlers_that_swallow_their_refusals_do_not_skip_the_whole_backlog(service: Service) -> None:
-    skipped = []
-
-    async def handle(turn: asyncio.Semaphore) -> None:
-        async with turn:
-            try:
-                await consume(1)
-            except Exception as error:
-                skipped.append(error)
-
-    async def work() -> None:
-        turn = asyncio.Semaphore(2)
-        await asyncio.gather(*(handle(turn) for _ in range(200)), return_exceptions=True)
-
-    Replica(service, work, pause=1, timeout=60).close()
-    service.wait(15)
-    assert len(skipped) == REFUSED_HEARTBEATS_MAX
-
-
-def test_children_of_a_repeated_call_each_finish_their_step(service: Service) -> None:
-    finished = []
-
-    async def child(step_s: int) -> None:
-        await asyncio.sleep(step_s)
-        finished.append(step_s)
-        tenure.heartbeat()
-
-    Replica(service, lambda: asyncio.gather(child(15), child(25), return_exceptions=True), pause=1, timeout=60).close()
-    second = Replica(service, consume)
-    service.wait(30)
-    assert (finished, second.runner.is_leader) == ([15, 25], True)
+    Replica(service, in_turn(lambda: asyncio.gather(fail(), left_behind()), succeed), pause=1)
+    service.wait(5)
+    assert [type(each) for each in results] == [tenure.NotLeaderError] * 60
 
 
 @pytest.mark.shows("Q4")
 @BOTH_TOOLS
-def test_heartbeat_that_raises_for_a_handover_is_no_failure_however_it_is_wrapped(
+def test_heartbeat_that_raises_for_a_lost_lease_is_no_failure_however_it_is_wrapped(
     service: Service, caplog: pytest.LogCaptureFixture, tool: str
 ) -> None:
     async def work() -> None:
@@ -344,16 +261,17 @@ def test_heartbeat_that_raises_for_a_handover_is_no_failure_however_it_is_wrappe
         except (tenure.NotLeaderError, asyncio.CancelledError) as error:
             raise RuntimeError("unhandled errors in a TaskGroup") from error
 
-    replicas = [Replica(service, work, tool, pause=1) for _ in range(5)]
-    for replica in replicas[:4]:
-        replica.close()
-        assert problems_during(service, 15) == {""}
-    assert replicas[-1].times
-    assert not caplog.text
+    replica = Replica(service, work, tool, pause=1)
+    for _ in range(3):
+        replica.process.freeze(15)
+        assert "failing" not in problems_during(service, 25)
+    assert len(set(replica.tokens)) == 4
+    assert "work_failed" not in caplog.text
 
 
-@pytest.mark.parametrize(("reason", "call_s"), [("step-down", 100), ("closing", 28)])
-def test_handover_waits_for_a_long_coroutine_without_an_alarm(service: Service, reason: str, call_s: int) -> None:
+@pytest.mark.parametrize("reason", ["step-down", "closing"])
+def test_handover_waits_for_a_long_coroutine_without_an_alarm(service: Service, reason: str) -> None:
+    call_s = 200
     first = Replica(service, lambda: asyncio.sleep(call_s), pause=1)
     second = Replica(service, succeed, pause=60)
     service.wait(19)
@@ -434,6 +352,42 @@ def test_plain_sleep_after_a_look_at_stop_is_reported_but_a_helper_that_waits_hi
 
     Replica(service, work, late_after=20)
     service.wait(30)
+    assert service.problems() == ["hung"]
+
+
+@pytest.mark.shows("U4")
+@BOTH_TOOLS
+@pytest.mark.parametrize(("interval_s", "hangs"), [(0.5, False), (50, False), (0.5, True)])
+def test_tasks_that_check_stop_are_signs_of_life_of_a_loop_without_heartbeats(
+    service: Service, tool: str, interval_s: float, hangs: bool
+) -> None:
+    async def relay() -> None:
+        while not await STOP.get().wait(interval_s):
+            if hangs and service.timeline.now > 30:
+                await asyncio.sleep(3600)
+
+    async def work() -> None:
+        while not is_stopped():
+            await asyncio.gather(relay(), relay())
+
+    Replica(service, work, tool, pause=None, late_after=20)
+    assert problems_during(service, 45) == {""}
+    assert problems_during(service, 75) - {""} == ({"hung"} if hangs else set())
+
+
+@BOTH_FORMS
+def test_task_that_checks_stop_does_not_hide_that_the_heartbeats_have_ceased(
+    service: Service, pause: int | None
+) -> None:
+    async def flush() -> None:
+        while not await STOP.get().wait(1):
+            pass
+
+    async def work() -> None:
+        await asyncio.gather(consume(10), flush())
+
+    Replica(service, work, takes_stop=True, pause=pause, late_after=20)
+    service.wait(40)
     assert service.problems() == ["hung"]
 
 
