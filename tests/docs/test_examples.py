@@ -23,7 +23,7 @@ def test_every_example_is_run_here() -> None:
     assert set(EXAMPLES) == {"election", "production", "store"}
     elsewhere = {Path(name).stem.replace("_", "-") for name in markdown_files() if examples(name)} - {"README"}
     files = [
-        path for room in ("docs", "integrations") for path in (Path(__file__).parent.parent / room).glob("test_*.py")
+        path for room in ("docs", "integrations") for path in (Path(__file__).parent.parent / room).rglob("test_*.py")
     ]
     tested = {path.stem.removeprefix("test_").replace("_", "-") for path in files}
     assert elsewhere <= tested | {Path(page).name for page in PRINTED}, (
