@@ -108,7 +108,7 @@ class DatabaseWorker(RealWorker):
             timeout=script.timeout_s,
         )
 
-    async def _call(self, key: str = "") -> None:
+    async def _call(self, key: str, stop: Any = None) -> None:
         await asyncio.to_thread(self._insert, key)
 
     def _insert(self, key: str) -> None:

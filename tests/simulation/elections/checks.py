@@ -29,7 +29,7 @@ from tests.simulation.elections.script import (
     Phase,
     Script,
 )
-from tests.simulation.elections.worker import Entry
+from tests.simulation.elections.worker import Entry, Handover, Interruption
 from tests.simulation.violation import raise_violations
 from tests.support.project_files import read
 
@@ -53,6 +53,10 @@ QUICK_ATTEMPTS = 10
 ATTEMPT_EVERY_S = 10.0
 # A run goes on for at least this long after the last event, which may yet cause a false alarm.
 AFTERMATH_S = 60.0
+# A handover sets ``stop`` within this long. A leader polls for requests to step down.
+TELLING_S = 5.0
+# A worker's clock may be this much faster than the script's.
+CLOCK_DRIFT = 0.001
 # After these times, code that has been told to stop is a problem, and so is a service without any process.
 OVERRUN_S = 60.0
 ABANDONED_S = 120.0
@@ -62,6 +66,8 @@ LATE_MIN_S = 120.0
 STABLE_S = 30.0
 # Four terms that end unplanned within this time are a ticket, which stays for two more at the same pace.
 FLAPPING_TERMS, FLAPPING_S = 4, 600.0
+# The last report of a process that has died counts for this long.
+SILENT_S = 30.0
 # The tolerance for the beginning and the end of such a problem.
 REPORTING_S = 15.0
 # An alert pages once every health check has had a problem of one of these kinds for this long.
@@ -96,6 +102,11 @@ class Judge:
     Attributes:
         freezes: when a worker was suspended, and when it woke up.
         overruns: when a function ignored that it was told to stop, and when it returned.
+        repeated_overruns: the same for a function with a pause, by its token. It begins with a heartbeat.
+        kills: when the platform killed a worker whose call had outlasted the grace period.
+        handovers: the shutdowns and step-downs. Preemptions and moves of keys are tenure's own decisions.
+        stop_unset_at: for each worker and token, when the function last found that its ``stop`` was not set.
+        returns_after_stop: for a token, when a call with a pause completed although its ``stop`` was set.
     """
 
     def __init__(self, script: Script) -> None:
@@ -104,6 +115,12 @@ class Judge:
         self.health: list[Health] = []
         self.freezes: list[tuple[float, float]] = []
         self.overruns: list[tuple[float, float]] = []
+        self.repeated_overruns: dict[int, tuple[float, float]] = {}
+        self.kills: list[float] = []
+        self.interruptions: list[Interruption] = []
+        self.handovers: list[Handover] = []
+        self.stop_unset_at: dict[tuple[str, int], float] = {}
+        self.returns_after_stop: dict[int, float] = {}
         self._counts: Counter[str] = Counter()
         self._replicas = range(len(script.workers))
         self._faults = {each for phase in script.phases for each in phase.conditions if each in SICK}
@@ -127,8 +144,10 @@ class Judge:
 
     def verdict(self) -> Counter[str]:
         """Raise a Violation, or return how much was checked, and how soon the service was back to normal."""
-        safety = [*self._late_starts(), *self._overlaps()][:1]
+        safety_checks = (self._late_starts(), self._overlaps(), self._interrupted())
+        safety = [found for check in safety_checks for found in list(check)[:1]]
         checks = (
+            self._not_told(),
             self._stranded(),
             self._not_resumed(),
             self._crowded_out(),
@@ -183,7 +202,28 @@ class Judge:
             if after.token < before.token or (after.token == before.token and after.worker != before.worker):
                 yield f"two holders, or a token that fell: {before} and then {after}"
 
+    def _interrupted(self) -> Iterator[str]:
+        """Only a timeout or a lost lease interrupts a call, and a lease is only lost for a cause in the script."""
+        script = self.script
+        for each in self.interruptions:
+            self._counts["checks that an interruption has a cause"] += 1
+            has_timed_out = script.has_timeout and each.silent_s >= script.timeout_s * (1 - CLOCK_DRIFT)
+            since = each.at - each.silent_s
+            was_frozen = any(began <= each.at and since <= ended + LEASE_S for began, ended in self.freezes)
+            if not each.is_lost:
+                yield f"a call that holds its lease was interrupted: {each}"
+            elif not (has_timed_out or was_frozen or self._is_backend_down(since, each.at)):
+                yield f"a call lost its lease without a cause: {each}"
+
     # The work gets done.
+
+    def _not_told(self) -> Iterator[str]:
+        for handover in self.handovers:
+            for (worker, token), unset_at in self.stop_unset_at.items():
+                if worker == handover.worker and handover.token in (None, token):
+                    self._counts["checks that a handover sets stop"] += 1
+                    if unset_at > handover.at + TELLING_S:
+                        yield f"stop is not set at {unset_at:.0f} s, after {handover}"
 
     def _stranded(self) -> Iterator[str]:
         for now in range(int(GAP_S), int(self.health[-1].at), 2):
@@ -210,14 +250,19 @@ class Judge:
         return -math.inf
 
     def _is_interrupted_twice(self, since: float, until: float) -> bool:
-        """Return whether long passes met two handovers in a period. ``_unnoticed`` expects an alarm then."""
+        """Return whether long passes were ended twice in a period. ``_unnoticed`` expects an alarm then."""
         script = self.script
         restarts = Counter(each.replica for each in script.restarts if since - TERMINATION_S <= each.at <= until)
-        handovers = max(restarts.values(), default=0) + sum(since <= at <= until for at in script.step_downs)
-        if script.kind in ("ranked", "group"):
-            # The preferred replica takes the work back.
-            handovers *= 2
-        return script.has_steps and handovers > 1
+        # A pass that does not check ``stop`` only ends early if the platform kills it.
+        interruptions = max(restarts.values(), default=0)
+        if script.is_cut_short:
+            interruptions += sum(since <= at <= until for at in script.step_downs)
+            if script.kind in ("ranked", "group"):
+                # The preferred replica takes the work back.
+                interruptions *= 2
+        elif script.call_s <= TERMINATION_S:
+            return False
+        return script.has_steps and interruptions > 1
 
     def _delay_s(self, condition: Condition) -> float:
         """Return for how long a replica in this condition may hold up the work, however many workers it has."""
@@ -364,7 +409,7 @@ class Judge:
     def _overdue(self) -> Iterator[tuple[float, float, str]]:
         """Return from when until when something has lasted long enough to be a problem. Some periods are empty."""
         script = self.script
-        for began, ended in self.overruns:
+        for began, ended in (*self.overruns, *self.repeated_overruns.values()):
             yield began + OVERRUN_S, ended, "a function does not stop"
         for phase in script.phases:
             if set(phase.conditions) == {Condition.ABSENT}:
@@ -380,7 +425,12 @@ class Judge:
 
     def _is_overdue(self, now: float) -> bool:
         periods = [(began, ended) for began, ended, _ in self._overdue() if began < ended]
-        return any(began - REPORTING_S <= now < ended + REPORTING_S for began, ended in periods)
+        for began, ended in periods:
+            # A killed process cannot take back its report.
+            was_killed = any(0 <= at - ended < REPORTING_S for at in self.kills)
+            if began - REPORTING_S <= now < ended + REPORTING_S + (SILENT_S if was_killed else 0.0):
+                return True
+        return False
 
     def _is_really_late(self, now: float) -> bool:
         """Return whether a slot is late because it had no process, or because two of its passes were interrupted."""
@@ -391,16 +441,21 @@ class Judge:
         known_at = now - REPORTING_S - (STABLE_S if script.is_endless else 0.0)
         for slot in range(script.slots):
             entries = [each for each in self._between(0.0, known_at) if each.slot == slot]
-            done_at = max((each.at + script.pause_s for each in entries if each.done), default=0.0)
+            done_at = max((each.at + script.pause_s for each in entries if self._counts_as_success(each)), default=0.0)
             if now < done_at + max(script.timeout_s, LATE_MIN_S) - REPORTING_S:
                 continue
             done_at -= script.pause_s
             calls = sum(each.slot == slot and not each.done for each in self._between(done_at + CALL_S / 2, now))
-            is_interrupted_twice = calls > 2 and self._is_interrupted_twice(done_at, now)
+            has_returned_after_stop = any(each.done and each.at > done_at + CALL_S / 2 for each in entries)
+            is_interrupted_twice = calls > 2 and (has_returned_after_stop or self._is_interrupted_twice(done_at, now))
             if is_interrupted_twice or self._has_too_few_workers(done_at, now):
                 self._counts["alarms that are allowed because the work is late"] += 1
                 return True
         return False
+
+    def _counts_as_success(self, entry: Entry) -> bool:
+        """A call that returns after its ``stop`` was set is no success, because tenure cannot tell how far it got."""
+        return entry.done and entry.at < self.returns_after_stop.get(entry.token, math.inf) - CALL_S
 
     def _has_too_few_workers(self, since: float, until: float) -> bool:
         script = self.script
@@ -408,12 +463,18 @@ class Judge:
         return sum(script.workers[each] for each in present) < script.slots
 
     def _has_just_flapped(self, now: float) -> bool:
-        """Return whether recycling has killed hung leaders so slowly that their ticket outlasts the usual recovery."""
+        """Return whether recycling has killed leaders so slowly that their ticket outlasts the usual recovery."""
         script = self.script
+        lasts_s = 2 * FLAPPING_S / (FLAPPING_TERMS - 1)
+        # A long call that does not check ``stop`` is killed at each shutdown, and that is a crash like any other.
+        kills = [at for at in self.kills if at <= now][-FLAPPING_TERMS:]
+        checks_stop = script.is_endless or script.is_cut_short
+        is_killed_often = len(kills) == FLAPPING_TERMS and kills[-1] - kills[0] <= FLAPPING_S + LEASE_S
+        if not checks_stop and is_killed_often and now <= kills[-1] + LEASE_S + lasts_s:
+            return True
         if not (script.restarts and self._faults.intersection(HUNG)):
             return False
         terms = {each.token for each in self._between(script.repaired_at - FLAPPING_S, script.repaired_at)}
-        lasts_s = 2 * FLAPPING_S / (FLAPPING_TERMS - 1)
         return len(terms) >= FLAPPING_TERMS and now <= script.repaired_at + LEASE_S + lasts_s
 
     def _false_alarms(self) -> Iterator[str]:

@@ -16,6 +16,7 @@ from tests.simulation.elections.script import (
     Condition,
     Freeze,
     Script,
+    StopUse,
     draw_script,
     draw_slow_script,
     draw_tenants_script,
@@ -43,6 +44,11 @@ def in_form(script: Script, *, is_endless: bool, is_blocking: bool) -> Script:
         # A thread cannot be cancelled, and has no event loop to block.
         script = _substituted(script, dict.fromkeys(HUNG, Condition.HANGS))
     return script
+
+
+def with_stop_use(script: Script, seed: int) -> Script:
+    """Draw what a function with a pause does about ``stop``. The rest of a seed's script does not depend on it."""
+    return replace(script, stop_use=random.Random(f"stop {seed}").choice(list(StopUse)))
 
 
 def _substituted(script: Script, new: Mapping[Condition, Condition]) -> Script:

@@ -35,4 +35,4 @@ PROFILES = (*KINDS, *_SPECIAL)
 
 def play(profile: str, seed: int) -> Counter[str]:
     script = _SPECIAL[profile](seed) if profile in _SPECIAL else draw_script(profile, seed)
-    return World(script, seed).run().verdict()
+    return World(contract.with_stop_use(script, seed), seed).run().verdict()

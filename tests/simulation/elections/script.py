@@ -43,6 +43,14 @@ class Condition(enum.Enum):
     RETURNS = "returns from its endless function"
 
 
+class StopUse(enum.Enum):
+    """What a function with a pause does about ``stop``."""
+
+    LACKS = "lacks it"
+    IGNORES = "takes it, and ignores it"
+    CHECKS = "checks it every second, and saves no progress"
+
+
 WORKING = (Condition.HEALTHY, Condition.OTHER_KEYS)
 HUNG = (Condition.HANGS, Condition.HANGS_UNTIL_CANCELLED, Condition.STOPS_SLOWLY, Condition.BLOCKED)
 SLOW_ERRORS = (Condition.RAISES_SLOWLY, Condition.RAISES_TOO_LATE)
@@ -93,6 +101,7 @@ class Script:
         is_endless: the function has its own loop, and sleeps for ``pause_s`` itself.
         heartbeat_comes_first: an endless function sends it before each call, and otherwise after.
         has_steps: a repeated call that is slow to succeed or to fail sends heartbeats meanwhile.
+        stop_use: applies to a function with a pause. An endless one always takes ``stop``.
         error_every_s: until the last phase, a single healthy call raises this long after the previous one did.
         step_downs: when an operator asks a leader to step down.
         backend_outages: when tenure's own backend goes down, and when it returns.
@@ -116,6 +125,7 @@ class Script:
     is_endless: bool = False
     heartbeat_comes_first: bool = True
     has_steps: bool = False
+    stop_use: StopUse = StopUse.LACKS
     sleeps_plainly: bool = False
     # Only the simulation plays the following.
     is_blocking: bool = False
@@ -130,6 +140,11 @@ class Script:
     @property
     def slots(self) -> int:
         return 2 if self.kind == "group" else 1
+
+    @property
+    def is_cut_short(self) -> bool:
+        """Return whether a function with a pause gives up its call at a handover."""
+        return not self.is_endless and self.stop_use is StopUse.CHECKS
 
     @property
     def repaired_at(self) -> float:
@@ -182,6 +197,7 @@ class Script:
         lines += [f"{self.error_every_s=} {self.backend_outages=} {self.restarts=} {self.freezes=}"]
         lines += [f"{self.is_endless=} {self.is_blocking=} {self.heartbeat_comes_first=} {self.ignores_stop_from=}"]
         lines += [f"{self.step_downs=} {self.slow_crash_s=} {self.sleeps_plainly=} {self.ignores_stop_in_loop=}"]
+        lines += [f"{self.stop_use=}"]
         lines += [f"{each.began:6.0f} s: {' | '.join(one.value for one in each.conditions)}" for each in self.phases]
         return "\n".join(lines).replace("self.", "")
 

@@ -18,7 +18,7 @@ from tenure.runtime.thread_pool import run_in_pool
 from tests.simulation.elections.checks import HEALTH_EVERY_S, Health, Judge
 from tests.simulation.elections.script import CALL_S, NAME, RESTART_S, TERMINATION_S, Condition, Restart, Script
 from tests.simulation.elections.threads import Threads, simulated_threads
-from tests.simulation.elections.worker import Entry, Worker
+from tests.simulation.elections.worker import Entry, Handover, Interruption, Worker
 from tests.simulation.jobs.backends import Network, SimulatedNode, SimulatedStore
 from tests.simulation.jobs.processes import Process, Timeline
 from tests.simulation.violation import raise_violations
@@ -56,7 +56,14 @@ class SimulatedWorker(Worker):
     def restart(self) -> None:
         logger.info("%.2f %s is terminated", self.now(), self._io.name)
         self._application.call_soon(self.terminated.set)
-        self._world.timeline.at(TERMINATION_S, self._exit)
+        self._world.timeline.at(TERMINATION_S, self._kill)
+
+    def _kill(self) -> None:
+        """End the grace period, as the platform does."""
+        if self._heard_at and not self._io.dead:
+            logger.info("%.2f %s is killed during a call", self.now(), self._io.name)
+            self._world.judge.kills.append(self.now())
+        self._exit()
 
     def is_unlucky(self) -> bool:
         world = self._world
@@ -73,6 +80,24 @@ class SimulatedWorker(Worker):
         if not self._world.has_ended:
             logger.info("%.2f %s slot=%d token=%d %s done=%s is_lost=%s", *entry)
             self._world.judge.entries.append(entry)
+
+    def record_interruption(self, interruption: Interruption) -> None:
+        if not self._world.has_ended:
+            logger.info("%s", interruption)
+            self._world.judge.interruptions.append(interruption)
+
+    def record_handover(self, handover: Handover) -> None:
+        self._world.judge.handovers.append(handover)
+
+    def record_unset_stop(self, token: int) -> None:
+        self._world.judge.stop_unset_at[self.coordinator.node_id, token] = self.now()
+
+    def record_ignored_stop(self, token: int, *, is_done: bool) -> None:
+        judge, now = self._world.judge, self.now()
+        began, _ = judge.repeated_overruns.get(token, (now, now))
+        judge.repeated_overruns[token] = began, now
+        if is_done:
+            judge.returns_after_stop[token] = now
 
     def block(self, seconds: float) -> None:
         self._application.freeze(seconds)
@@ -233,7 +258,8 @@ class World(Machines):
         await asyncio.sleep(at)
         # There may be no leader or no standby at the moment.
         with contextlib.suppress(CoordinationError):
-            await request_step_down(coordinator, NAME, slot=0)
+            leader = await request_step_down(coordinator, NAME, slot=0)
+            self.judge.handovers.append(Handover(self.timeline.now, leader.node_id, leader.token))
 
     async def _watch(self, coordinator: tenure.aio.Coordinator) -> None:
         while not self.judge.is_over(self.timeline.now):
