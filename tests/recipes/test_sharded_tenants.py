@@ -6,6 +6,7 @@ import contextlib
 import runpy
 import subprocess
 import sys
+import threading
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -91,5 +92,5 @@ def test_a_shard_raises_if_every_tenant_fails(
     (tmp_path / "worker.py").write_text(RECIPE)
     serve_shard = runpy.run_path(str(tmp_path / "worker.py"))["serve_shard"]
     with pytest.raises(OSError, match="down"), tenure.Lock(tenure_fake, "shards/7"):
-        serve_shard("7")
+        serve_shard("7", threading.Event())
     assert shop.aggregate.call_count == 10

@@ -149,21 +149,29 @@ def test_cancellation_by_somebody_else_is_passed_on(run: Run, also_stops: bool) 
     run(main())
 
 
-def test_generator_may_keep_a_cancel_scope_open_between_its_items(run: Run) -> None:
+@pytest.mark.parametrize("stops_in", ["read", "body"])
+def test_generator_with_a_cancel_scope_has_finished_when_the_loop_ends(run: Run, stops_in: str) -> None:
     anyio = pytest.importorskip("anyio")
+    events: list[object] = []
 
     async def numbers() -> AsyncIterator[int]:
-        with anyio.fail_after(60):
-            yield 1
-            yield 2
-            await asyncio.Event().wait()
+        try:
+            with anyio.fail_after(60):
+                yield 1
+                yield 2
+                await asyncio.Event().wait()
+        finally:
+            await let_tasks_run()
+            events.append("closed")
 
     async def main() -> None:
         stop = tenure.aio.StopEvent()
-        reading = asyncio.create_task(read_all(stop.iterate(numbers())))
-        await let_tasks_run()
-        stop.set()
-        assert await reading == [1, 2]
+        async for number in stop.iterate(numbers()):
+            events.append(number)
+            if number == 2 and stops_in == "body":
+                stop.set()
+            asyncio.get_running_loop().call_soon(stop.set)
+        assert events == [1, 2, "closed"]
 
     run(main())
 

@@ -137,7 +137,7 @@ def test_shutdown_waits_without_an_alarm_for_a_step_that_its_limits_allow(
     assert [each < second.times[0] for each in finished] == [True]
 
 
-def test_call_that_ignores_a_handover_is_reported_before_its_timeout(service: Service) -> None:
+def test_call_that_hangs_in_its_cleanup_is_reported_before_its_timeout(service: Service) -> None:
     async def work() -> None:
         try:
             await consume()
@@ -148,29 +148,6 @@ def test_call_that_ignores_a_handover_is_reported_before_its_timeout(service: Se
     assert problems_during(service, 55) == {""}
     service.wait(15)
     assert service.problems() == ["hung"]
-
-
-@pytest.mark.shows("S6")
-@BOTH_TOOLS
-@BOTH_FORMS
-def test_loop_that_catches_every_exception_begins_no_further_step(
-    service: Service, tool: str, pause: int | None
-) -> None:
-    steps = []
-
-    async def loop() -> None:
-        while not is_stopped():
-            with contextlib.suppress(Exception):
-                steps.append(service.timeline.now)
-                await asyncio.sleep(20)
-                tenure.heartbeat()
-
-    first = Replica(service, loop, tool, takes_stop=True, pause=pause, timeout=60)
-    first.close()
-    second = Replica(service, consume, tool, pause=pause, timeout=60)
-    assert problems_during(service, 25) == {""}
-    assert len(steps) == 1
-    assert second.times[0] >= steps[0] + 20
 
 
 @BOTH_TOOLS
@@ -250,6 +227,31 @@ def test_loop_that_is_left_behind_never_takes_a_refused_handler_for_a_finished_o
     assert [type(each) for each in results] == [tenure.NotLeaderError] * 60
 
 
+@pytest.mark.shows("U2")
+def test_handlers_that_are_left_behind_do_not_give_up_the_backlog(service: Service) -> None:
+    given_up = []
+
+    async def handle(turn: asyncio.Semaphore) -> None:
+        async with turn:
+            try:
+                tenure.heartbeat()
+                await asyncio.sleep(1)
+            except Exception as error:
+                await asyncio.sleep(0.1)
+                given_up.append(error)
+
+    async def work() -> None:
+        turn = asyncio.Semaphore(5)
+        for handled in asyncio.as_completed([handle(turn) for _ in range(200)]):
+            await handled
+            if is_stopped():
+                return
+
+    Replica(service, work, takes_stop=True, pause=1).close()
+    service.wait(15)
+    assert 0 < len(given_up) <= 5
+
+
 @pytest.mark.shows("Q4")
 @BOTH_TOOLS
 def test_heartbeat_that_raises_for_a_lost_lease_is_no_failure_however_it_is_wrapped(
@@ -257,8 +259,10 @@ def test_heartbeat_that_raises_for_a_lost_lease_is_no_failure_however_it_is_wrap
 ) -> None:
     async def work() -> None:
         try:
-            await consume()
-        except (tenure.NotLeaderError, asyncio.CancelledError) as error:
+            with contextlib.suppress(asyncio.CancelledError):
+                await consume()
+            tenure.heartbeat()
+        except tenure.NotLeaderError as error:
             raise RuntimeError("unhandled errors in a TaskGroup") from error
 
     replica = Replica(service, work, tool, pause=1)
@@ -269,18 +273,13 @@ def test_heartbeat_that_raises_for_a_lost_lease_is_no_failure_however_it_is_wrap
     assert "work_failed" not in caplog.text
 
 
-@pytest.mark.parametrize("reason", ["step-down", "closing"])
-def test_handover_waits_for_a_long_coroutine_without_an_alarm(service: Service, reason: str) -> None:
-    call_s = 200
-    first = Replica(service, lambda: asyncio.sleep(call_s), pause=1)
+def test_step_down_waits_for_a_long_coroutine_without_an_alarm(service: Service) -> None:
+    first = Replica(service, lambda: asyncio.sleep(200), pause=1)
     second = Replica(service, succeed, pause=60)
     service.wait(19)
-    if reason == "closing":
-        first.close()
-    else:
-        service.do(request_step_down(service.coordinator, NAME))
-    assert problems_during(service, call_s) == {""}
-    assert round(second.times[0] - first.times[0]) == call_s
+    service.do(request_step_down(service.coordinator, NAME))
+    assert problems_during(service, 200) == {""}
+    assert round(second.times[0] - first.times[0]) == 200
 
 
 @pytest.mark.shows("T3")

@@ -189,6 +189,9 @@ class AsyncService(ServiceOwner[S]):
 class BlockingService(ServiceOwner[S]):
     """Runs its service on the background loop, and closes it at interpreter exit."""
 
+    # The exception that is leaving its ``with`` block.
+    _waiting_error: BaseException | None = None
+
     def _launch(self, service: S) -> None:
         async def start() -> None:
             # Another thread may have called ``close`` before there was a service to stop.
@@ -219,22 +222,23 @@ class BlockingService(ServiceOwner[S]):
             wait: wait for the release. It is ignored in the work, in a callback and on an I/O thread, where waiting
                 would deadlock.
         """
-        self._close(wait=wait)
-
-    def _close(self, *, wait: bool, error: BaseException | None = None) -> None:
         self._closed = True
         service = self._service
         if service is not None and this_process() is self._started_in and not threads_stopped():
             unstarted.note_closed(service.name)
             background().call(service.stop)
             if wait and not service.runs_caller() and not on_io_thread():
-                background().wait(wait_for_shutdown(service.ended(), error))
+                background().wait(wait_for_shutdown(service.ended(), self._waiting_error))
 
     def __enter__(self: Owner) -> Owner:
         return self._enter()
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        self._close(wait=True, error=error)
+        self._waiting_error = error
+        try:
+            self.close()
+        finally:
+            self._waiting_error = None
 
     def _begin_closing(self) -> None:
         self.close(wait=False)
