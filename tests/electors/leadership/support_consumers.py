@@ -24,12 +24,15 @@ from tests.electors.leadership.support import NAME
 from tests.electors.leadership.support_simulated import Service
 from tests.simulation.elections.threads import Threads, simulated_threads
 
-Style = Literal["sequential", "gather", "return_exceptions", "TaskGroup", "pool"]
+# In "wait_for", a few workers share a batch, and handle each message under ``asyncio.wait_for``.
+Style = Literal["sequential", "gather", "return_exceptions", "TaskGroup", "wait_for", "pool"]
 # In a "blocking" consumer, the leader's function is a plain ``def``.
 Handler = Literal["coroutine", "to_thread", "blocking"]
-# The first two have a ``pause``. A call handles one batch, or goes on until the queue is empty, which it never is.
-Loop = Literal["one_batch", "drains", "checks_stop", "ignores_stop"]
-Change = Literal["shutdown", "step_down", "lost_lease"]
+# The first three have a ``pause``. A call handles one batch, or goes on until the queue is empty, which it never is.
+Loop = Literal["one_batch", "drains", "drains_until_stop", "checks_stop", "ignores_stop"]
+Handover = Literal["shutdown", "step_down"]
+# In "left_behind", the outage first fails another task in the function's ``gather``, which leaves the loop running.
+Loss = Literal["outage", "freeze", "left_behind"]
 
 SHORT_S = 1
 LONG_S = 15
@@ -37,17 +40,20 @@ FETCH_S = 0.5
 BATCH_SIZE = 12
 # Fewer than a batch needs, so some handlers begin while others are in the middle of their work.
 POOL_SIZE = 8
-# By then, a call that drains the queue has had its 10 seconds.
+WORKERS = 6
 WARM_UP_S = 12
 # Longer than the lease time.
 OUTAGE_S = 15
-# Longer than the default ``late_after``.
-PATIENCE_S = 660
+# Longer than it takes to report a function that does not stop.
+PATIENCE_S = 120
 
 
 @dataclass(frozen=True)
 class Consumer:
-    """How a consumer is written. Each message takes up to ``step_s``."""
+    """How a consumer is written. Each message takes up to ``step_s``.
+
+    One that ``catches_all`` goes on after any exception. With "wait_for", it gives up the message that has raised.
+    """
 
     style: Style
     handler: Handler
@@ -58,7 +64,19 @@ class Consumer:
 
     @property
     def pause(self) -> int | None:
-        return 1 if self.loop in ("one_batch", "drains") else None
+        return None if self.loop in ("checks_stop", "ignores_stop") else 1
+
+    @property
+    def takes_stop(self) -> bool:
+        return self.loop not in ("one_batch", "drains")
+
+    @property
+    def checks_stop(self) -> bool:
+        return self.loop in ("drains_until_stop", "checks_stop")
+
+    @property
+    def never_returns(self) -> bool:
+        return self.loop in ("drains", "ignores_stop")
 
     def __str__(self) -> str:
         catch_all, timeout = "catch_all" * self.catches_all, "timeout" * bool(self.timeout)
@@ -123,14 +141,18 @@ class ConsumerProcess:
 
     Attributes:
         active_at: the times at which a handler began or finished its message.
+        sent_at: the times at which a handler finished its message.
         fetched_at: when it last got a batch.
-        calls: how many calls of the leader's function are running.
+        calls: how many of its loops are running.
+        has_other_task: the function runs its loop in a ``gather``, beside a task that fails in an outage.
     """
 
     def __init__(self, service: Service, consumer: Consumer, queue: Queue) -> None:
         self.process, self._coordinator = service.connect(f"host-{len(service.processes)}")
         self.threads = Threads(self.process)
         self.active_at: list[float] = []
+        self.sent_at: list[float] = []
+        self.has_other_task = False
         self.fetched_at = 0.0
         self.calls = 0
         self._consumer = consumer
@@ -142,11 +164,13 @@ class ConsumerProcess:
     def start(self) -> None:
         consumer = self._consumer
         options: dict[str, Any] = {"pause": consumer.pause, "timeout": consumer.timeout}
+        work: Any = self._consume_blocking if consumer.handler == "blocking" else self._run
+        function = work if consumer.takes_stop else partial(work, None)
         if consumer.handler == "blocking":
-            self._leader = tenure.leader(self._coordinator, NAME, **options)(self._consume_blocking)
+            self._leader = tenure.leader(self._coordinator, NAME, **options)(function)
             self.threads.start(self._leader.start)
         else:
-            self._leader = tenure.aio.leader(self._coordinator, NAME, **options)(self._consume)
+            self._leader = tenure.aio.leader(self._coordinator, NAME, **options)(function)
             self.process.call_soon(self._leader.start)
 
     def close(self) -> None:
@@ -161,7 +185,7 @@ class ConsumerProcess:
         if self._consumer.loop == "one_batch":
             yield
             return
-        while not (self._consumer.loop == "checks_stop" and stop.is_set()):
+        while not (self._consumer.checks_stop and stop.is_set()):
             yield
 
     @contextlib.contextmanager
@@ -187,6 +211,7 @@ class ConsumerProcess:
 
     def _finish(self, message: int) -> None:
         self._queue.sent.add(message)
+        self.sent_at.append(self._timeline.now)
         self.active_at.append(self._timeline.now)
 
     def _handle_blocking(self, message: int) -> None:
@@ -195,7 +220,7 @@ class ConsumerProcess:
 
     # The blocking function.
 
-    def _consume_blocking(self, stop: threading.Event | None = None) -> None:
+    def _consume_blocking(self, stop: threading.Event | None) -> None:
         with self._counted():
             for _ in self._rounds(stop):
                 with self._catch_all():
@@ -211,7 +236,20 @@ class ConsumerProcess:
 
     # The coroutine function.
 
-    async def _consume(self, stop: tenure.aio.StopEvent | None = None) -> None:
+    async def _run(self, stop: tenure.aio.StopEvent | None) -> None:
+        if self.has_other_task:
+            loop = asyncio.create_task(self._consume(stop))
+            await asyncio.gather(loop, self._fail_in_outage(loop))
+        else:
+            await self._consume(stop)
+
+    async def _fail_in_outage(self, loop: asyncio.Task[None]) -> None:
+        while not loop.done():
+            if self._timeline.now < self.process.cut_off_until:
+                raise ConnectionError("the database does not answer")
+            await asyncio.sleep(0.1)
+
+    async def _consume(self, stop: tenure.aio.StopEvent | None) -> None:
         with self._counted():
             for _ in self._rounds(stop):
                 with self._catch_all():
@@ -224,6 +262,9 @@ class ConsumerProcess:
         if style == "sequential":
             for each in batch:
                 await self._handle(each)
+        elif style == "wait_for":
+            messages = iter(batch)
+            await asyncio.gather(*(self._handle_each(messages) for _ in range(WORKERS)))
         elif sys.version_info >= (3, 11) and style == "TaskGroup":
             async with asyncio.TaskGroup() as group:
                 for each in batch:
@@ -231,6 +272,12 @@ class ConsumerProcess:
         else:
             return await asyncio.gather(*map(self._handle, batch), return_exceptions=style == "return_exceptions")
         return [None] * len(batch)
+
+    async def _handle_each(self, messages: Iterator[int]) -> None:
+        for message in messages:
+            with self._catch_all():
+                await asyncio.wait_for(self._handle(message), 60)
+            self._queue.acknowledged.add(message)
 
     async def _handle(self, message: int) -> None:
         if self._consumer.handler == "to_thread":
@@ -247,24 +294,25 @@ class Outcome:
     Attributes:
         unsent: how many messages were acknowledged and never sent.
         overlaps: the old leader began or finished a message after the new one had begun.
+        late_writes: how many messages the old leader finished after the new one had begun.
         moved_after_s: when the new leader began its first message, or None if it never did.
-        reported_after_s: when the health check first found a problem while the change was incomplete, or None.
-        still_runs: the old leader's function has not ended.
+        still_runs: the old leader's loop has not ended.
         problems: the kinds that the health check has reported.
     """
 
     unsent: int
     overlaps: bool
+    late_writes: int
     moved_after_s: float | None
-    reported_after_s: float | None
     still_runs: bool
     problems: set[str]
 
 
-def play(consumer: Consumer, change: Change, after_s: float = 0.2) -> Outcome:
+def play(consumer: Consumer, change: Handover | Loss, after_s: float = 0.2) -> Outcome:
     """Let the consumer work for a while, and begin the change ``after_s`` into a batch."""
     service, queue = Service(), Queue()
     old, new = ConsumerProcess(service, consumer, queue), ConsumerProcess(service, consumer, queue)
+    old.has_other_task = change == "left_behind"
     with contextlib.ExitStack() as stack:
         if consumer.handler == "blocking":
             stack.enter_context(simulated_threads({each.process: each.threads for each in (old, new)}))
@@ -284,6 +332,8 @@ def play(consumer: Consumer, change: Change, after_s: float = 0.2) -> Outcome:
             old.close()
         elif change == "step_down":
             service.do(request_step_down(service.coordinator, NAME))
+        elif change == "freeze":
+            old.process.freeze(OUTAGE_S)
         else:
             old.process.cut_off_until = began_at + OUTAGE_S
 
@@ -293,15 +343,14 @@ def play(consumer: Consumer, change: Change, after_s: float = 0.2) -> Outcome:
             problems.update(service.problems())
             if new.active_at and not old.calls:
                 break
-        waited_s = service.timeline.now - began_at
         # Handlers that were left behind get the time to finish.
         service.wait(consumer.step_s + 1)
         assert not service.timeline.crashes
         return Outcome(
             unsent=len(queue.acknowledged - queue.sent),
             overlaps=bool(new.active_at) and old.active_at[-1] > new.active_at[0],
+            late_writes=sum(each > new.active_at[0] for each in old.sent_at) if new.active_at else 0,
             moved_after_s=new.active_at[0] - began_at if new.active_at else None,
-            reported_after_s=waited_s if problems else None,
             still_runs=old.calls > 0,
             problems=problems | set(service.problems()),
         )

@@ -80,7 +80,8 @@ def test_only_its_timeout_cancels_a_silent_coroutine(
     first.close()
     service.wait(55)
     ((error, ended_at),) = endings
-    assert (error, ended_at - first.times[0]) == (ending, pytest.approx(handover_s, abs=1))
+    assert error is ending
+    assert ended_at - first.times[0] == pytest.approx(handover_s, abs=1)
     assert second.times[0] >= ended_at
 
 
@@ -201,9 +202,11 @@ def test_call_that_swallows_the_cancellation_of_a_lost_lease_is_cancelled_by_its
                     errors.extend(each for each in results if isinstance(each, Exception))
                     acknowledged.extend(each for each in results if not isinstance(each, Exception))
                 elif step == "wait_for":
-                    acknowledged.append(await asyncio.wait_for(consume(1), 30))
+                    await asyncio.wait_for(consume(1), 30)
+                    acknowledged.append(step)
                 else:
-                    acknowledged.append(await (consume(1) if step == "direct" else asyncio.create_task(consume(1))))
+                    await (consume(1) if step == "direct" else asyncio.create_task(consume(1)))
+                    acknowledged.append(step)
             except Exception as error:
                 errors.append(error)
 
