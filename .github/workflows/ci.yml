@@ -53,7 +53,7 @@ jobs:
       image: python:3.11-bookworm
       options: --privileged --init
     env:
-      REQUIRED_STORES: postgresql pgbouncer redis valkey etcd kubernetes
+      REQUIRED_STORES: postgresql pgbouncer redis valkey etcd kubernetes mosquitto websockets
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
