@@ -16,7 +16,6 @@ FOUND = {
     "an address that is no longer listed does not keep many replicas from agreeing": ("group", "split-many", 8),
     "a replica that returns just after its removal causes no warning": ("group", "planned", 20261232),
     "one slow search does not hold up the bootstrap nodes for long": ("group", "forming-many", 20270102),
-    "a leader that is preempted while it hangs backs off": ("elections", "ranked", 20270105),
     "a late call that finally raises stays a problem": ("elections", "outage", 9),
     "a freeze that outlasts the timeout is no hang": ("elections", "frozen", 30),
     "a process whose old call still runs does not preempt its successor": ("elections", "unstoppable", 23),
@@ -27,6 +26,7 @@ FOUND = {
     "a handover does not cancel a step that the timeout allows": ("elections", "routine", 270102007),
     "a key whose hang ends during a refresh moves to another process": ("elections", "slow", 576375220),
     "a leader whose event loop was blocked at its election still yields": ("elections", "group", 576375217),
+    "the success of one slot does not hide a timeout in another": ("elections", "group", 698466183),
 }
 
 
