@@ -199,7 +199,7 @@ def test_an_entry_that_is_seen_twice_counts_once() -> None:
     assert reports.merged([entry, entry]) == entry
 
 
-@pytest.mark.parametrize(("version", "problems"), [(1, []), (2, ["election/consumer:failing"]), (3, [])])
+@pytest.mark.parametrize(("version", "problems"), [(2, []), (3, ["election/consumer:failing"]), (4, [])])
 def test_a_report_with_unknown_fields_is_read_unless_its_format_differs(
     fleet: Fleet, version: int, problems: list[str]
 ) -> None:
@@ -226,7 +226,7 @@ def test_the_records_are_out_of_sight(fleet: Fleet) -> None:
     assert [each.name for each in fleet.observer.leases()] == ["consumer"]
 
 
-@pytest.mark.parametrize("value", [b"", b"[]\n", b'{"format":3,"at":1}\n', b'{"format":2,"at":1}\nnot compressed'])
+@pytest.mark.parametrize("value", [b"", b"[]\n", b'{"format":4,"at":1}\n', b'{"format":3,"at":1}\nnot compressed'])
 def test_unreadable_records_are_ignored(fleet: Fleet, value: bytes) -> None:
     for key in (reports.PROCESSES + b"other", reports.ARCHIVE, reports.STEP_DOWNS):
         fleet.observer.records.put(key.decode(), value)
