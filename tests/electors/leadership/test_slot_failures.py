@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 import tenure
-from tests.electors.leadership.support_simulated import Replica, Service, fail, problems_during
+from tests.electors.leadership.support_simulated import Replica, Service, fail, in_turn, problems_during
 
 pytestmark = pytest.mark.shows("T5")
 
@@ -94,3 +94,15 @@ def test_third_error_in_one_slot_is_a_problem_while_the_others_are_in_long_passe
         Replica(service, work, pause=10, max_leaders=3)
     service.wait(62)
     assert problems_during(service, 130) == {"failing"}
+
+
+def test_old_timeout_of_a_standby_does_not_make_its_next_error_a_problem(service: Service) -> None:
+    database = Database()
+    work = in_turn(lambda: asyncio.sleep(3600), fail, database.run_pass)
+    standby = Replica(service, work, pause=10, timeout=30, max_leaders=2)
+    leader, _ = start_group(service, database, replicas=2, slots=2)
+    service.wait(1200)
+    assert not standby.runner.is_leader
+    leader.close()
+    assert problems_during(service, 2 * PASS_S) == {""}
+    assert len(standby.times) > 2
