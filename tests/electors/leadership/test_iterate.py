@@ -150,13 +150,13 @@ def test_cancellation_by_somebody_else_is_passed_on(run: Run, also_stops: bool) 
 
 
 @pytest.mark.parametrize("stops_in", ["read", "body"])
-def test_generator_with_a_cancel_scope_has_finished_when_the_loop_ends(run: Run, stops_in: str) -> None:
+def test_generator_with_a_task_group_has_finished_when_the_loop_ends(run: Run, stops_in: str) -> None:
     anyio = pytest.importorskip("anyio")
     events: list[object] = []
 
     async def numbers() -> AsyncIterator[int]:
         try:
-            with anyio.fail_after(60):
+            async with anyio.create_task_group():
                 yield 1
                 yield 2
                 await asyncio.Event().wait()

@@ -9,6 +9,7 @@ import sys
 import pytest
 
 import tenure
+from tenure.electors.leadership.calls import REFUSED_TASKS_MAX
 from tenure.electors.reports.status import read_elections, request_step_down
 from tests.electors.leadership.support import NAME
 from tests.electors.leadership.support_simulated import (
@@ -231,7 +232,8 @@ def test_loop_that_is_left_behind_never_takes_a_refused_handler_for_a_finished_o
 
 
 @pytest.mark.shows("U2")
-def test_handlers_that_are_left_behind_do_not_give_up_the_backlog(service: Service) -> None:
+@pytest.mark.parametrize("messages", [14, 200])
+def test_handlers_that_are_left_behind_give_up_a_small_batch_but_no_backlog(service: Service, messages: int) -> None:
     given_up = []
 
     async def handle(turn: asyncio.Semaphore) -> None:
@@ -245,14 +247,14 @@ def test_handlers_that_are_left_behind_do_not_give_up_the_backlog(service: Servi
 
     async def work() -> None:
         turn = asyncio.Semaphore(5)
-        for handled in asyncio.as_completed([handle(turn) for _ in range(200)]):
+        for handled in asyncio.as_completed([handle(turn) for _ in range(messages)]):
             await handled
             if is_stopped():
                 return
 
     Replica(service, work, takes_stop=True, pause=1).close()
     service.wait(15)
-    assert 0 < len(given_up) <= 5
+    assert len(given_up) == min(messages - 6, REFUSED_TASKS_MAX)
 
 
 @pytest.mark.shows("Q4")
