@@ -99,9 +99,9 @@ def test_third_error_in_one_slot_is_a_problem_while_the_others_are_in_long_passe
 def test_old_timeout_of_a_standby_does_not_make_its_next_error_a_problem(service: Service) -> None:
     database = Database()
     work = in_turn(lambda: asyncio.sleep(3600), fail, database.run_pass)
-    standby = Replica(service, work, pause=10, timeout=30, max_leaders=2)
+    standby = Replica(service, work, pause=10, timeout=PASS_S + 30, max_leaders=2)
     leader, _ = start_group(service, database, replicas=2, slots=2)
-    service.wait(1200)
+    service.wait(1500)
     assert not standby.runner.is_leader
     leader.close()
     assert problems_during(service, 2 * PASS_S) == {""}
