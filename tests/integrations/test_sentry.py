@@ -1,8 +1,12 @@
-"""Tests for the events that the real Sentry SDK sends when a job fails."""
+"""Tests for the events that the real Sentry SDK sends when a job, a leader or a connection fails."""
 
 from __future__ import annotations
 
+import asyncio
+import json
 import logging
+import subprocess
+import sys
 from collections.abc import Iterator
 from typing import Any
 
@@ -11,6 +15,7 @@ import pytest
 import tenure
 from tenure.jobs.model.states import DEATHS_MAX
 from tenure.jobs.storage import JobStorage
+from tenure.runtime import logs
 from tenure.runtime.steps import without_loop
 from tenure.testing import FakeCoordinator
 from tests.jobs.support_jobs import DAY, QUICK, crash, kill, stored
@@ -29,6 +34,9 @@ from tenure.integrations.sentry import TenureIntegration
 
 pytestmark = [pytest.mark.quick, pytest.mark.shows("K36")]
 
+# Sentry sends the source lines around each frame, so the password is kept away from the tests that use it.
+PASSWORD = "horse-battery-staple"
+
 
 class Sent(Transport):
     def __init__(self) -> None:
@@ -40,14 +48,14 @@ class Sent(Transport):
             self.events.append(event)
 
 
-def start(*integrations: Any) -> list[Any]:
+def start(*integrations: Any, event_level: int | None = logging.ERROR) -> list[Any]:
     """Initialize Sentry and return the list that collects its events.
 
     The default integrations are disabled, because they would patch the standard library for all later tests.
     """
-    sent, logs = Sent(), LoggingIntegration(event_level=logging.ERROR)
+    sent, logged = Sent(), LoggingIntegration(event_level=event_level)
     options: Any = {"transport": sent, "default_integrations": False, "release": "1", "auto_session_tracking": False}
-    sentry_sdk.init("http://key@127.0.0.1:1/1", integrations=[logs, *integrations], **options)
+    sentry_sdk.init("http://key@127.0.0.1:1/1", integrations=[logged, *integrations], **options)
     return sent.events
 
 
@@ -172,6 +180,137 @@ def test_without_the_integration_the_error_log_has_the_first_and_the_final_failu
         ("a", 3),
     ]
     assert [(kind, frames[-1]) for kind, frames in map(raised, events)] == [("OSError", "job")] * 2
+
+
+@pytest.fixture(params=[None, logging.ERROR], ids=["logs are no events", "logs are events"])
+def with_either_default(request: pytest.FixtureRequest) -> list[Any]:
+    """Start Sentry with the logging defaults of version 3, and with those of version 2."""
+    return start(TenureIntegration(), event_level=request.param)
+
+
+@pytest.mark.shows("U14")
+@pytest.mark.parametrize("kind", ["leader", "supervisor"])
+def test_each_error_of_a_loop_is_sent_once(
+    kind: str, tenure_local: tenure.Coordinator, with_either_default: list[Any]
+) -> None:
+    calls = []
+
+    def work(key: str = "") -> None:
+        calls.append(key)
+        if len(calls) == 1:
+            raise OSError("no route")
+
+    service: Any
+    if kind == "leader":
+        service = tenure.leader(tenure_local, "feeds", pause=0.01)(work)
+    else:
+        service = tenure.Supervisor(tenure_local, lambda: ["acme"], work, name="feeds", pause=0.01)
+    with service:
+        eventually(lambda: len(calls) > 1, 30)
+    logs.flush(30)
+    assert [(error, frames[-1]) for error, frames in map(raised, with_either_default)] == [("OSError", "work")]
+
+
+@pytest.mark.shows("U14")
+def test_failure_of_a_job_is_not_sent_again_as_a_log_record(
+    tenure_local: tenure.Coordinator, with_either_default: list[Any]
+) -> None:
+    tenure.job(tenure_local, "job", max_attempts=1)(lambda run: 1 / 0).run("a")
+    logs.flush(30)
+    assert [tags(each)["state"] for each in with_either_default] == ["failed"]
+
+
+@pytest.mark.shows("U14")
+def test_only_errors_of_tenure_are_added() -> None:
+    events = start(TenureIntegration(), event_level=None)
+    logging.getLogger("shop").error("of the application")
+    logs.Logger("tenure.example").warning("a warning")
+    logs.Logger("tenure.example").error("an error")
+    assert [each["logentry"]["message"] for each in events] == ["an error"]
+
+
+@pytest.mark.shows("U14")
+def test_later_init_without_the_integration_turns_it_off() -> None:
+    start(TenureIntegration())
+    events = start(event_level=None)
+    logs.Logger("tenure.example").error("an error")
+    assert events == []
+
+
+WITH_DEFAULTS = """
+import logging.config, sys, threading
+import sentry_sdk, tenure
+from tenure.integrations.sentry import TenureIntegration
+
+def show(event, hint):
+    print(event["exception"]["values"][-1]["type"])
+    sent.set()
+
+sent = threading.Event()
+# The integrations for other libraries would import each one that is installed.
+options = {"before_send": show, "auto_enabling_integrations": False}
+sentry_sdk.init("http://key@127.0.0.1:1/1", integrations=[TenureIntegration()], **options)
+# Django applies LOGGING after the settings have run. That removes the handlers of each logger that it names.
+logging.config.dictConfig({"version": 1, "disable_existing_loggers": False, "loggers": {"tenure": {}}})
+with tenure.local() as coordinator:
+    with tenure.leader(coordinator, "feeds", pause=3600)(lambda: 1 / 0):
+        sent.wait(30)
+"""
+
+
+@pytest.mark.shows("U14")
+def test_with_the_defaults_an_error_reaches_sentry_and_still_reaches_stderr() -> None:
+    done = subprocess.run([sys.executable, "-c", WITH_DEFAULTS], capture_output=True, text=True, timeout=60, check=True)
+    # On a slow machine, the leader may have been called again before it was closed.
+    logged = done.stderr.count("leader.work_failed")
+    assert done.stdout.split() == ["ZeroDivisionError"] * logged != []
+
+
+def sent_for(call: Any, events: list[Any]) -> str:
+    with pytest.raises(tenure.CoordinationError) as failure:
+        call()
+    sentry_sdk.capture_exception(failure.value)
+    (event,) = events
+    return json.dumps(event)
+
+
+@pytest.mark.shows("U14")
+@pytest.mark.parametrize("form", ["blocking", "asyncio"])
+@pytest.mark.parametrize(
+    "template",
+    [
+        "postgresql://app:{}@127.0.0.1:1/shop",
+        "postgresql://127.0.0.1:1/shop?password={}",
+        "redis://:{}@127.0.0.1:1/0",
+        "redis://:{}@127.0.0.1:1/0?unknown=1",
+        "mysql://app:{}@127.0.0.1:1/shop",
+        "etcd://app:{}@127.0.0.1:1",
+    ],
+)
+def test_failed_connect_sends_no_password(template: str, form: str, events: list[Any]) -> None:
+    def connect() -> None:
+        settings = {"urls": [url := template.format(PASSWORD)], "timeout": 0.1}
+        if form == "blocking":
+            tenure.connect(url, timeout=0.1)
+        asyncio.run(tenure.aio.connect(url, timeout=0.1))
+        del settings
+
+    assert PASSWORD not in sent_for(connect, events)
+
+
+@pytest.mark.shows("U14")
+def test_failed_connect_sends_no_secret_of_a_raft_group(events: list[Any]) -> None:
+    assert PASSWORD not in sent_for(lambda: tenure.connect("127.0.0.1:1", secret=PASSWORD, timeout=0.1), events)
+
+
+@pytest.mark.shows("U14")
+def test_variables_of_a_job_are_still_sent(tenure_local: tenure.Coordinator, events: list[Any]) -> None:
+    def job(run: Any) -> None:
+        order = "key=17"
+        raise ValueError(order)
+
+    tenure.job(tenure_local, "job", max_attempts=1)(job).run("a")
+    assert events[0]["exception"]["values"][-1]["stacktrace"]["frames"][-1]["vars"]["order"] == "'key=17'"
 
 
 @pytest.mark.full

@@ -1,18 +1,22 @@
-"""Sentry integration: reports each failed attempt of a job or schedule, and gives each call its own scope."""
+"""Sentry integration: reports failed attempts and the errors that tenure logs, and keeps passwords out of events."""
 
 from __future__ import annotations
 
 import contextlib
+import logging
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakKeyDictionary
 
 from tenure.observe.jobs import FAILURE_FIELD, JobCall, JobCallResult, JobFailure, JobObserver, add_job_observer
+from tenure.runtime import logs
 from tenure.runtime.extras import extra
+from tenure.runtime.masking import error_text
 
 with extra("sentry"):
     import sentry_sdk
     from sentry_sdk.integrations import Integration
+    from sentry_sdk.integrations.logging import EventHandler
     from sentry_sdk.scope import Scope, add_global_event_processor, use_isolation_scope, use_scope
 
 if TYPE_CHECKING:
@@ -20,12 +24,16 @@ if TYPE_CHECKING:
 
 __all__ = ["TenureIntegration"]
 
+# This attribute marks a log record for which Sentry has created an event.
+_HAS_EVENT: Final = "_tenure_has_sentry_event"
+
 
 class TenureIntegration(Integration):
-    """Reports the exception of each failed attempt to Sentry.
+    """Reports the exception of each failed attempt to Sentry, and the errors of leaders and supervisors.
 
-    Enable it with ``sentry_sdk.init(integrations=[TenureIntegration()])``. Events are tagged with ``tenure.job``,
-    ``tenure.run_id``, ``tenure.attempt`` and ``tenure.state``, and where applicable with ``tenure.step``.
+    Enable it with ``sentry_sdk.init(integrations=[TenureIntegration()])``. The events of jobs are tagged with
+    ``tenure.job``, ``tenure.run_id``, ``tenure.attempt`` and ``tenure.state``, and where applicable with
+    ``tenure.step``.
     """
 
     identifier = "tenure"
@@ -33,7 +41,9 @@ class TenureIntegration(Integration):
     @staticmethod
     def setup_once() -> None:
         add_job_observer(_SentryObserver())
-        add_global_event_processor(_drop_logged_failure)
+        logs.add_error_observer(_send_logged_error)
+        add_global_event_processor(_drop_duplicate)
+        add_global_event_processor(_hide_passwords)
 
 
 def _is_enabled() -> bool:
@@ -41,9 +51,58 @@ def _is_enabled() -> bool:
     return sentry_sdk.get_client().get_integration(TenureIntegration) is not None
 
 
-def _drop_logged_failure(event: Event, hint: Hint) -> Event | None:
-    """Drop the event that Sentry's logging integration creates for a failure, because it would be a duplicate."""
-    return None if getattr(hint.get("log_record"), FAILURE_FIELD, False) and _is_enabled() else event
+def _is_tenure(module: str | None) -> bool:
+    return (module or "").partition(".")[0] == "tenure"
+
+
+def _is_reported(record: logging.LogRecord) -> bool:
+    """Return whether the record already has an event, or describes a failure that ``_SentryObserver`` reports."""
+    return getattr(record, _HAS_EVENT, False) or getattr(record, FAILURE_FIELD, False)
+
+
+def _send_logged_error(record: logging.LogRecord) -> None:
+    """Send an error unless Sentry's logging integration has done so, which is its default in version 2 but not in 3."""
+    if _is_enabled() and not _is_reported(record):
+        EventHandler().emit(record)
+
+
+def _drop_duplicate(event: Event, hint: Hint) -> Event | None:
+    """Allow one event for each of tenure's log records, whichever handler creates it."""
+    record = hint.get("log_record")
+    if record is None or not _is_tenure(record.name) or not _is_enabled():
+        return event
+    if _is_reported(record):
+        return None
+    setattr(record, _HAS_EVENT, True)
+    return event
+
+
+def _hide_passwords(event: Event, hint: Hint) -> Event:
+    """Remove passwords from the local variables of a traceback that passes through tenure.
+
+    tenure's own variables are left out, because they hold secrets under many names and in many forms. The application's
+    variables are needed for debugging, so only their URLs are masked.
+    """
+    exceptions = event.get("exception", {}).get("values", [])
+    frames = [frame for each in exceptions for frame in (each.get("stacktrace") or {}).get("frames", [])]
+    if not (any(_is_tenure(frame.get("module")) for frame in frames) and _is_enabled()):
+        return event
+    for frame in frames:
+        if _is_tenure(frame.get("module")):
+            frame.pop("vars", None)
+        elif "vars" in frame:
+            frame["vars"] = _with_masked_urls(frame["vars"])
+    return event
+
+
+def _with_masked_urls(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {name: _with_masked_urls(each) for name, each in value.items()}
+    if isinstance(value, list):
+        return [_with_masked_urls(each) for each in value]
+    if isinstance(value, str) and "://" in value:
+        return error_text(value, None)
+    return value
 
 
 class _SentryObserver(JobObserver):

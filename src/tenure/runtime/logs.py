@@ -39,6 +39,7 @@ class _LoggingThreadState(threading.local):
 
 _thread_state = _LoggingThreadState()
 _warned: Final[PerProcess[set[str]]] = PerProcess(set)
+_error_observers: Final[list[Callable[[logging.LogRecord], object]]] = []
 
 
 def log_in_background() -> None:
@@ -50,6 +51,15 @@ def emit(log: Callable[[], object]) -> None:
     """Call a function that runs log handlers, on the logging thread if the current thread must not block."""
     if not (_thread_state.must_not_block and _threads.get().submit(log)):
         log()
+
+
+def add_error_observer(observer: Callable[[logging.LogRecord], object]) -> None:
+    """Call ``observer`` with each of tenure's records of level ERROR or higher, after the log handlers.
+
+    A handler cannot do this job: ``logging.config`` would remove it, and its presence would keep Python from printing
+    warnings in a program that has not configured logging.
+    """
+    _error_observers.append(observer)
 
 
 def retry_level(error: BaseException) -> int:
@@ -83,7 +93,13 @@ class Logger(logging.Logger):
             self.warning(template, *args, stacklevel=2)
 
     def handle(self, record: logging.LogRecord) -> None:
-        emit(lambda: self._target.handle(_sanitized(record)))
+        emit(lambda: self._deliver(_sanitized(record)))
+
+    def _deliver(self, record: logging.LogRecord) -> None:
+        self._target.handle(record)
+        if record.levelno >= logging.ERROR:
+            for observer in _error_observers:
+                observer(record)
 
 
 def _sanitized(record: logging.LogRecord) -> logging.LogRecord:
