@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from tenure.cluster.protocol.codes import LimitCode, Status
+from tenure.runtime.address import REDIS_SOCKET_HINT
 from tenure.runtime.errors import CoordinationError, Indeterminate, ProtocolError, Unavailable, UsageError
 
 Reply = list[Any]
@@ -170,9 +171,12 @@ def write_timed_out(
 
 def unreachable(endpoints: Sequence[str], timeout_s: float, failure_info: FailureInfo) -> CoordinationError:
     """Return the exception for a failed initial connection."""
+    hint = "check the addresses, and that the nodes are running" if failure_info.kind is None else _REFUSED_HINT
+    if any(each.startswith("unix://") for each in endpoints):
+        # This is how redis-py writes a socket.
+        hint = f"{REDIS_SOCKET_HINT}; for a Raft node, {hint}"
     if failure_info.kind is not None:
-        return failure_info.kind(f"no node accepted this client ({failure_info.text})", _REFUSED_HINT)
+        return failure_info.kind(f"no node accepted this client ({failure_info.text})", hint)
     return Unavailable(
-        f"no node could be reached within {round(timeout_s, 3):g} s ({failure_info.text or ', '.join(endpoints)})",
-        "check the addresses, and that the nodes are running",
+        f"no node could be reached within {round(timeout_s, 3):g} s ({failure_info.text or ', '.join(endpoints)})", hint
     )

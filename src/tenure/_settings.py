@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 from tenure.core.limits import DRAIN_TIMEOUT_S
 from tenure.runtime import logs
-from tenure.runtime.address import Address
+from tenure.runtime.address import REDIS_SOCKET_HINT, Address
 from tenure.runtime.errors import UsageError
 from tenure.runtime.forks import delaying_forks
 from tenure.runtime.switches import switch_is_on
@@ -314,6 +314,9 @@ def is_raft_target(target: object) -> bool:
         return True
     if lookup.is_url(target) or target.strip() == "local":
         return False
+    # Without credentials or parameters, redis-py's form of a socket is also a valid address of a Raft node.
+    if re.match(r"unix://([^/]*@|[^,]*\?\w+=)", target.strip()):
+        raise UsageError("the connection target looks like the URL of a Redis socket", REDIS_SOCKET_HINT)
     if re.search("[@=]|://", re.sub("unix:(?!//[^/])[^,]*", "", target)):
         raise UsageError(
             "the connection target is not a valid host:port or URL",

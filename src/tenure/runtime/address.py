@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from tenure.runtime.errors import UsageError
 
+REDIS_SOCKET_HINT = "tenure cannot reach Redis through a Unix socket, so for Redis use redis://HOST:PORT/DB"
 _FORMAT_HINT = "write it as host:port, [v6-address]:port or unix:/path"
 UNIX_PATH_MAX_BYTES = 107
 
