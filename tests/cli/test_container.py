@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shutil
 import signal
@@ -61,10 +62,21 @@ def test_replicas_that_start_one_by_one_form_a_group(tmp_path: Path) -> None:
             if node is group.nodes[0]:
                 alone = tenure(["status", "--connect", node.address], tmp_path)
                 assert alone.returncode == 69
-                assert "none: this node has not joined a Raft group yet" in alone.stdout
         group.wait_ready()
     finally:
         group.close()
+
+
+@pytest.mark.shows("U17")
+def test_status_has_no_line_for_the_cluster_id_before_the_group_has_formed(tmp_path: Path) -> None:
+    """The guide's commands save the third word of that line as the id."""
+    with contextlib.closing(NodeGroup(tmp_path)) as group:
+        node = group.nodes[0]
+        node.start()
+        eventually(lambda: _accepts(node.address), 20, "the node listens")
+        alone = tenure(["status", "--connect", node.address], tmp_path)
+    assert "cluster id" not in alone.stdout
+    assert "has not joined a Raft group yet" in alone.stderr
 
 
 def _accepts(address: str) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import sys
 
 from tenure._options import Parser
 from tenure._settings import CLIENT, JSON
@@ -52,8 +53,12 @@ def execute(args: argparse.Namespace) -> int:
             }
         )
         return exit_status
+    if status.cluster_id:
+        emit(f"cluster id    {plain(status.cluster_id)}\n")
+    else:
+        # Scripts read the id from that line, so it must not appear with anything else in it.
+        sys.stderr.write("This node has not joined a Raft group yet, so it has no cluster id.\n")
     emit(
-        f"cluster id    {plain(status.cluster_id) or 'none: this node has not joined a Raft group yet'}\n"
         f"kind          {_kind(discovered.voters)}\n"
         f"Raft leader   {status.leader or 'none'} (term {status.term})\n"
         f"quorum        {'yes' if status.has_quorum else 'no'}\n"
