@@ -20,7 +20,7 @@ from tenure.core.shutdown import Shutdown
 from tenure.runtime.call_loop import Call
 from tenure.runtime.errors import LossReason, UsageError
 from tenure.runtime.io_thread import IoThread
-from tenure.testing._manual_clock import ManualClock, ManualEnv
+from tenure.testing._manual_clock import ManualClock, ManualEnv, next_iteration
 
 # The number of event loop iterations that is enough for a request to reach the in-memory node and be answered.
 ITERATIONS: Final = 50
@@ -42,7 +42,8 @@ class _BlockableConnector(LocalConnector):
     def __init__(self, node: LocalNode) -> None:
         super().__init__(node)
         self._connections: WeakSet[Connection] = WeakSet()
-        self._reachable = asyncio.Event()
+        # A user's test may have patched the name ``asyncio.Event``.
+        self._reachable = asyncio.locks.Event()
         self._reachable.set()
         # The number of overlapping ``outage`` blocks.
         self._outages = 0
@@ -223,7 +224,7 @@ class FakeCoordinator(Coordinator):
 
 async def _let_loop_run() -> None:
     for _ in range(ITERATIONS):
-        await asyncio.sleep(0)
+        await next_iteration()
 
 
 async def _start(env: Env) -> tuple[LocalNode, _BlockableConnector]:
