@@ -237,6 +237,24 @@ def test_later_init_without_the_integration_turns_it_off() -> None:
     assert events == []
 
 
+@pytest.mark.shows("U14")
+def test_error_that_a_filter_drops_is_not_sent(with_either_default: list[Any], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(logging.getLogger("tenure.example"), "filters", [logging.Filter("shop")])
+    logs.Logger("tenure.example").error("an error")
+    assert with_either_default == []
+
+
+@pytest.mark.shows("U14")
+def test_stack_of_an_error_without_an_exception_has_no_password(with_either_default: list[Any]) -> None:
+    def work(url: str) -> None:
+        logs.Logger("tenure.example").error("an error")
+
+    sentry_sdk.get_client().options["attach_stacktrace"] = True
+    work(f"postgresql://app:{PASSWORD}@db/shop")
+    (event,) = with_either_default
+    assert PASSWORD not in json.dumps(event)
+
+
 WITH_DEFAULTS = """
 import logging.config, sys, threading
 import sentry_sdk, tenure

@@ -83,6 +83,9 @@ def _hide_passwords(event: Event, hint: Hint) -> Event:
     tenure's own variables are left out, because they hold secrets under many names and in many forms. The application's
     variables are needed for debugging, so only their URLs are masked.
     """
+    if (record := hint.get("log_record")) and _is_tenure(record.name) and _is_enabled():
+        # Otherwise the SDK adds the stack of the thread and its variables, after this function has seen the event.
+        event.setdefault("threads", {"values": []})
     exceptions = event.get("exception", {}).get("values", [])
     frames = [frame for each in exceptions for frame in (each.get("stacktrace") or {}).get("frames", [])]
     if not (any(_is_tenure(frame.get("module")) for frame in frames) and _is_enabled()):

@@ -54,7 +54,7 @@ def emit(log: Callable[[], object]) -> None:
 
 
 def add_error_observer(observer: Callable[[logging.LogRecord], object]) -> None:
-    """Call ``observer`` with each of tenure's records of level ERROR or higher, after the log handlers.
+    """Call ``observer`` with each of tenure's records of level ERROR or higher that its logger's filters pass.
 
     A handler cannot do this job: ``logging.config`` would remove it, and its presence would keep Python from printing
     warnings in a program that has not configured logging.
@@ -97,7 +97,7 @@ class Logger(logging.Logger):
 
     def _deliver(self, record: logging.LogRecord) -> None:
         self._target.handle(record)
-        if record.levelno >= logging.ERROR:
+        if _error_observers and record.levelno >= logging.ERROR and self._target.filter(record):
             for observer in _error_observers:
                 observer(record)
 
