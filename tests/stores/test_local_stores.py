@@ -12,6 +12,7 @@ import pytest
 import tenure
 from tenure.observe.history import SQLiteSink
 from tenure.runtime import logs
+from tenure.stores.providers.sqlite import SqliteStore
 from tenure.testing import StoreContract
 from tests.stores.support_kills import check_mutual_exclusion
 
@@ -40,6 +41,13 @@ def test_one_holder_under_kills_on_sqlite(tmp_path: Path) -> None:
             yield
 
     check_mutual_exclusion(f"sqlite:///{tmp_path}/leases.db", tmp_path, None, locked)
+
+
+@pytest.mark.shows("U10")
+def test_sqlite_syncs_the_deletion_of_its_journal(tmp_path: Path) -> None:
+    extra = 3
+    with SqliteStore(f"sqlite:///{tmp_path}/leases.db", "default")._connected(10) as connection:
+        assert connection.execute("PRAGMA synchronous").fetchone() == (extra,)
 
 
 @pytest.mark.shows("P23")

@@ -69,6 +69,9 @@ class SqliteStore(Store):
             _in_use,
             contextlib.closing(sqlite3.connect(self._path, timeout=timeout, isolation_level=None)) as connection,
         ):
+            # SQLite commits by deleting its journal, and by default does not sync that deletion. After a power failure,
+            # it would find the journal again and roll the transaction back.
+            connection.execute("PRAGMA synchronous = EXTRA")
             yield connection
 
     def _run(self, sql: str, timeout: float, **values: object) -> tuple[list[Any], int]:
