@@ -5,7 +5,8 @@ A record is *settled* once it is durable according to the node's durability sett
 - With "fsync" (``synced``), the event loop only buffers records. ``sync`` passes them to another thread, which writes
   them and calls fdatasync once for all waiting callers.
 - With "process", ``flush`` writes the records in the event loop's thread, and they are settled once the kernel has
-  them.
+  them. Files are still synced when they are created and before older ones are removed, so that a node can start after a
+  power failure.
 
 Creating a file can block for a second, so the disk thread creates the segment files and preallocates a few. With either
 setting, that thread also writes the records whose file does not exist yet.
@@ -61,6 +62,10 @@ class _OpenSegment(SegmentFields):
     @property
     def end(self) -> int:
         return r.position_of(self.header, self.used)
+
+    def sync(self) -> None:
+        if self.file is not None:
+            self.file.datasync()
 
     def shut(self) -> None:
         if self.file is not None:
@@ -126,6 +131,8 @@ class SegmentLog(SegmentLogFields):
         """Create an empty journal. May raise OSError."""
         segment = self._begin(self._segment_bytes)
         self._make(segment)
+        if not self._synced:
+            segment.sync()  # Without this header, the directory would have a meta file but no journal.
 
     def adopt(self, log: Log, segments: Sequence[Segment]) -> None:
         """Resume the log that ``replay`` found: truncate a torn tail and sync the rest.
@@ -349,11 +356,9 @@ class SegmentLog(SegmentLogFields):
             file.truncate(0)
             file.preallocate(capacity)
             file.pwrite(r.MAGIC, 0)
-            if self._synced:
-                file.datasync()
+            file.datasync()
             self._disk.rename(name + NEW, name)
-            if self._synced:
-                self._disk.sync_directory()
+            self._disk.sync_directory()
         except OSError:
             file.close()
             raise
@@ -459,6 +464,23 @@ class SegmentLog(SegmentLogFields):
         if self._obsolete and not self._removing:
             self._removing = True
             obsolete = tuple(self._obsolete)
+            # A power failure must leave a journal, so the first remaining segment has to be on disk before the others
+            # go. Those are synced before it, because a gap in front of its records would look like corruption.
+            unsynced = () if self._synced else (*obsolete, self._segments[0])
+            self._sync_and_remove(unsynced, obsolete)
+
+    def _sync_and_remove(self, unsynced: Sequence[_OpenSegment], obsolete: Sequence[_OpenSegment]) -> None:
+        """Sync one segment at a time, so that the disk thread can create new segments in between."""
+
+        def synced(error: BaseException | None) -> None:
+            if error is None:
+                self._sync_and_remove(unsynced[1:], obsolete)
+            else:
+                self._fail(error)
+
+        if unsynced:
+            self._work.submit(unsynced[0].sync, synced)
+        else:
             self._work.submit(lambda: self._remove(obsolete), self._removed)
 
     def _remove(self, obsolete: Sequence[_OpenSegment]) -> None:

@@ -54,7 +54,13 @@ class RandomHistory:
         self.model = model or Model()
         self.errors: list[BaseException] = []
         self.snapshot_errors: list[BaseException] = []
+        self._earlier_logs: list[list[Entry]] = []
         self.open()
+
+    @property
+    def logs(self) -> list[list[Entry]]:
+        """Every log that the storage has had, including those before it was last opened."""
+        return self._earlier_logs + self.model.steps
 
     def open(self) -> None:
         self.env = SteppedEnv(self.drive, self.rng)
@@ -221,6 +227,7 @@ class RandomHistory:
                 entry not in log and after_open(log, snapshot) == found for log in model.steps[model.settled :]
             ) or (snapshot is not None and found[0][1] >= min(entry[1], snapshot[0]))
         assert storage.journal.durable_index == (found[-1][1] if found else 0)
+        self._earlier_logs += model.steps
         self.model = Model([found], metas=[meta], snapshot=snapshot)
 
 

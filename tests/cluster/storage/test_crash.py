@@ -8,10 +8,11 @@ import random
 
 import pytest
 
-from tenure.cluster.storage import Durability
+from tenure.cluster.storage import Durability, open_storage
 from tenure.runtime.errors import CoordinationError
-from tests.cluster.storage.random_history import RandomHistory
+from tests.cluster.storage.random_history import RandomHistory, after_open
 from tests.simulation.virtual.disk import Crash, SimDisk
+from tests.simulation.virtual.stepped import SteppedEnv
 
 
 def run_until_crash(
@@ -51,6 +52,31 @@ def test_crash_at_any_call_loses_nothing_acknowledged(durability: Durability, po
         again = run_until_crash(history, drive, seed + 1, durability, 15)
         assert again is not None, f"seed {seed}, crash at call {call}"
         again.close()
+
+
+@pytest.mark.parametrize(("seed", "keeps_names"), [(0, False), (1, True)])
+@pytest.mark.shows("U11")
+def test_process_durability_opens_after_power_failure_at_any_call(seed: int, keeps_names: bool) -> None:
+    """The log may be any earlier one, but the term, the vote and the snapshot are current."""
+    script = 150
+    whole = SimDisk(random.Random(seed))
+    run_until_crash(None, whole, seed, "process", script)
+    assert any(call.startswith("remove journal-") for call in whole.log)
+    for call in range(1, whole.calls + 1):
+        drive = SimDisk(random.Random(seed), crash_at=call)
+        history = run_until_crash(None, drive, seed, "process", script)
+        if keeps_names:
+            drive.sync_names()
+        drive.lose_unsynced()
+        drive.crash_at = 0
+        storage = open_storage(SteppedEnv(drive, random.Random(seed)).port, "data", "process")
+        if history is not None:
+            snapshot = storage.snapshots.latest()
+            assert snapshot in (history.model.snapshot, *history.model.saving)
+            assert storage.meta.term in [meta["term"] for meta in history.model.metas]
+            # A compaction may have removed segments, although the record that it wrote to the log was lost.
+            found = storage.journal[:]
+            assert found in [after_open(log, snapshot)[-len(found) :] for log in history.logs], f"crash at call {call}"
 
 
 @pytest.mark.parametrize("seed", range(25))

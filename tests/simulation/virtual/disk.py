@@ -133,6 +133,13 @@ class SimDisk:
         self._unsynced.clear()
         self._sync_failed = False
 
+    def lose_unsynced(self) -> None:
+        """Cut the power before the kernel has written anything by itself."""
+        self._unsynced.clear()
+        for inode in (*self._names.values(), *self._kept_names.values()):
+            inode.unsynced.clear()
+        self.crash_power()
+
     def write_back(self) -> None:
         """Write everything to the drive, as the kernel eventually does even without a sync."""
         for inode in self._names.values():
