@@ -208,11 +208,12 @@ class ReplicaFiles(Processes):
     # The locks.
 
     def take_node(self) -> bool:
-        """Return whether this process got the right to run the node. Raises OSError."""
-        try:
-            self._locks[NODE] = LockedFile(self._path(NODE))
-        except BlockingIOError:
-            return False
+        """Return whether this process got the right to run the node. Raises CoordinationError if it cannot tell."""
+        with guarded(self._directory):
+            try:
+                self._locks[NODE] = LockedFile(self._path(NODE))
+            except BlockingIOError:
+                return False
         self.refresh()
         return True
 

@@ -7,8 +7,9 @@ import posixpath
 from tenure.runtime.errors import OTHER_RELEASE_HINT, CoordinationError
 
 _HINT = (
-    "Do not start the node from this data directory. Keep it for inspection and restart the node with an empty one, "
-    "so that it rejoins the group and copies its data from the other nodes"
+    "Keep this data directory for inspection. If the other nodes have a majority, restart the node with an empty one, "
+    "and it copies their data. Otherwise, as with a single node, an empty directory would lose all data, so recover "
+    "from an intact node or restore a backup"
 )
 
 

@@ -8,8 +8,9 @@ The log is read up to the first position X that has no valid record. There are t
 - Otherwise, everything from X on belongs to the last group of writes, which is not known to have been durable. A power
   failure can persist any subset of those writes, so this is treated as a torn write and the log is truncated at X.
 
-A journal that is idle for a second or is closed gets a SEAL record, which marks all earlier records as durable. Only
-the most recent records can therefore be truncated.
+A journal that is idle for a second or is closed gets a SEAL record, which marks all earlier records as durable. Damage
+is therefore detected as long as a later record survives. Damage that reaches to the end of the journal, or the loss of
+the newest segment, cannot be told from writes that never arrived.
 """
 
 from __future__ import annotations

@@ -163,7 +163,13 @@ def _explain(error: OSError, directory: str, file: str = "") -> CoordinationErro
         return UsageError(
             f"data directory {directory!r} is not a directory", "Pass a directory, or a path where one can be created"
         )
-    if error.errno in (errno.EACCES, errno.EPERM, errno.EROFS):
+    if error.errno == errno.EROFS:
+        hint = (
+            "Mount the file system for writing, or use a directory on a writable volume. "
+            "If it was writable before, check the kernel's log for disk errors"
+        )
+        return UsageError(f"data directory {directory!r} cannot be used: {reason}", hint)
+    if error.errno in (errno.EACCES, errno.EPERM):
         hint = (
             "Make sure that the user running this node owns the directory (mode 0700) and its files, "
             "or use another directory"

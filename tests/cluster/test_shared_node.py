@@ -304,6 +304,25 @@ def test_new_worker_waits_for_a_busy_process_whose_lock_files_are_deleted(
         assert worked.result()
 
 
+@pytest.mark.shows("U12")
+def test_takeover_on_read_only_file_system_logs_advice_and_is_retried(
+    site: Site, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    def read_only(path: str, **options: bool) -> LockedFile:
+        raise OSError(errno.EROFS, os.strerror(errno.EROFS), path)
+
+    monkeypatch.setattr(shared_node, "FAILURE_BACKOFF_S", 0.1)
+    first = site.start()
+    with site.joined() as sibling:
+        with monkeypatch.context() as patch:
+            patch.setattr(replica_files, "LockedFile", read_only)
+            first.kill()
+            eventually(lambda: "shared_node.takeover_failed" in caplog.text, BACK_WITHIN_S)
+        assert "Mount the file system" in caplog.text
+        assert "Traceback" not in caplog.text
+        assert sibling.acquire("job", timeout=BACK_WITHIN_S) is not None
+
+
 def test_node_process_publishes_its_state_after_the_lock_files_are_deleted(tmp_path: Path) -> None:
     config = replica_config({"listen": "127.0.0.1:1", "single": True, "data_dir": str(tmp_path)}, {})
     with (

@@ -138,6 +138,21 @@ def test_missing_segment_is_corruption(middle: int) -> None:
         replay(segments)
 
 
+@pytest.mark.shows("U12")
+def test_missing_newest_segment_looks_like_writes_that_never_arrived() -> None:
+    drive, held = written(14, close=True)
+    entries = replay(segments_of(drive)[:-2]).entries
+    assert 0 < len(entries) < len(held[-1])
+    assert entries == held[-1][: len(entries)]
+
+
+@pytest.mark.shows("U12")
+def test_empty_directory_is_advised_only_if_other_nodes_have_the_data() -> None:
+    hint = StorageDamaged("meta", 0, "checksum mismatch").hint
+    assert "If the other nodes have a majority, restart the node with an empty one" in hint
+    assert "restore a backup" in hint
+
+
 def test_unwritten_tail_is_truncated_at_any_offset() -> None:
     """After a power failure, the last segment can contain only zeros from some offset onward."""
     drive, held = written(6)

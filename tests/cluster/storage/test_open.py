@@ -263,8 +263,9 @@ def test_unknown_durability_is_rejected() -> None:
     assert drive.calls == 0
 
 
-@pytest.mark.parametrize("number", [errno.EACCES, errno.EPERM, errno.EROFS])
-def test_permission_error_on_open_is_usage_error(number: int) -> None:
+@pytest.mark.shows("U12")
+@pytest.mark.parametrize(("number", "advice"), [(errno.EACCES, "0700"), (errno.EPERM, "0700"), (errno.EROFS, "Mount")])
+def test_permission_error_on_open_is_usage_error(number: int, advice: str) -> None:
     whole = SimDisk()
     opened(whole)
     for call in range(1, whole.calls + 1):
@@ -272,7 +273,7 @@ def test_permission_error_on_open_is_usage_error(number: int) -> None:
         with pytest.raises(UsageError, match="'/srv/n1' cannot be used") as caught:
             opened(drive)
         assert os.strerror(number) in str(caught.value)
-        assert "0700" in caught.value.hint
+        assert advice in caught.value.hint
         # The failed attempt released the directory lock, so opening succeeds once the problem is fixed.
         drive.faults = {}
         opened(drive)
