@@ -16,7 +16,7 @@ import pytest
 
 import tenure
 from tenure.jobs import Run
-from tenure.jobs.attempt.placeholder import MissingResult
+from tenure.jobs.model.placeholder import MissingResult
 from tenure.jobs.submission import ARGUMENTS_MAX_BYTES
 from tenure.testing import FakeCoordinator
 from tests.jobs.support_jobs import DAY, QUICK, crash, kill

@@ -10,12 +10,12 @@ from tenure.jobs.admin import health
 from tenure.jobs.attempt import monitor, rescue
 from tenure.jobs.attempt.claim import Claim, Worker
 from tenure.jobs.attempt.invocation import Invocation
-from tenure.jobs.attempt.placeholder import MissingResult
 from tenure.jobs.attempt.step_table import StepTransaction
 from tenure.jobs.attempt.steps import Steps, _Call
 from tenure.jobs.execution import ticker
 from tenure.jobs.execution.slots import Slots
 from tenure.jobs.model import incidents, states
+from tenure.jobs.model.placeholder import MissingResult
 from tenure.jobs.model.records import Step, StoredRun
 from tenure.jobs.storage import JobStorage
 from tenure.jobs.sweep import _Parents
