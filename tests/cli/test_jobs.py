@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 import io
 import json
 import math
@@ -25,6 +26,7 @@ from tests.support import eventually
 from tests.support.nodes import NodeGroup
 
 Command = Callable[..., Any]
+Outcome = enum.Enum("Outcome", "PAID DECLINED")
 
 
 @pytest.fixture
@@ -301,6 +303,30 @@ def test_missing_result_is_supplied(tenure_coordinator: tenure.Coordinator, jobs
         tenure_coordinator.jobs.resolve("cli-missing", "a", done=True, result="about an earlier doubt", token=1)
     jobs('resolve cli-missing a --step charge --done --result "ch_1"')
     assert (job.run("a").state, got) == ("done", ["CH_1"])
+
+
+@pytest.mark.shows("U13")
+@pytest.mark.parametrize("has_class", [True, False])
+def test_enums_are_shown_and_entered_by_name(
+    tenure_coordinator: tenure.Coordinator, jobs: Command, monkeypatch: pytest.MonkeyPatch, has_class: bool
+) -> None:
+    name, got = f"cli-enum-{has_class}", []
+    paid = {"$enum": f"{__name__}:Outcome.PAID"}
+
+    @tenure.job(tenure_coordinator, name, max_attempts=1)
+    def job(run: tenure.jobs.Run, expected: Outcome = Outcome.DECLINED) -> None:
+        got.extend([expected, run.step("check", lambda key: Outcome.PAID), run.step("charge", lambda key: 1 / 0)])
+
+    job.run("a", Outcome.PAID)
+    with monkeypatch.context() as operator:
+        if not has_class:
+            operator.delitem(globals(), "Outcome")
+        assert jobs(f"show {name} a").count(json.dumps(paid)) == 2
+        shown = jobs(f"show {name} a --json")
+        assert (shown["args"], shown["steps"][0]["result"]) == ([paid], paid)
+        assert "not the name of an enum member" in jobs(f'resolve {name} a --done --result {{"$enum":"PAID"}}', 2)
+        jobs(f"resolve {name} a --done --result {json.dumps(paid, separators=(',', ':'))}")
+    assert (job.run("a").state, got) == ("done", [Outcome.PAID] * 3)
 
 
 def test_list_clears_the_error_of_a_schedule_after_a_later_run_has_succeeded(tmp_path: Path, jobs: Command) -> None:

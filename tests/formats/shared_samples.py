@@ -16,6 +16,7 @@ import tempfile
 import zlib
 from datetime import date, datetime, timezone
 from decimal import Decimal
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Final, cast
 from unittest.mock import patch
@@ -49,7 +50,7 @@ from tenure.electors.reports import records as reports
 from tenure.electors.reports import unfinished_keys
 from tenure.fencing import fenced_sql, gate
 from tenure.integrations import _startup
-from tenure.jobs.model import values
+from tenure.jobs.model import placeholder, values
 from tenure.jobs.model.times import Plan, run_id
 from tenure.jobs.storage import keys, queues
 from tenure.jobs.transactions import outbox
@@ -91,6 +92,7 @@ ARGUMENTS: Final = [
     datetime(2027, 1, 1, tzinfo=ZoneInfo("Asia/Seoul")),
     {"$tenure": "é"},
 ]
+ENUMS: Final = [HTTPStatus.OK, re.IGNORECASE | re.MULTILINE, {HTTPStatus.GONE: 1, "other": 2}]
 SECRETS_FILE: Final = "# Note\npeer: 0123456789abcdef-new\npeer:0123456789abcdef-old \nClient: 0123456789abcdef-é\n"
 
 
@@ -238,6 +240,8 @@ def _lease_name() -> str:
 
 def jobs() -> Samples:
     yield "arguments of a run", json.dumps(values.pack(ARGUMENTS, "arguments", 1000))
+    yield "enums in a run", json.dumps(values.pack(ENUMS, "arguments", 1000))
+    yield "description of a missing result", json.dumps(placeholder.describe_result({"body": b""}))
     # Two releases that disagree on a time would each start a run for it. Berlin's clocks change on these days.
     berlin = Plan(None, "30 2 * * *", 0, "latest", ZoneInfo("Europe/Berlin"))
     for name, plan, start in (

@@ -12,7 +12,7 @@ from tenure.core.values import Record
 from tenure.electors.reports import records as reports
 from tenure.jobs.model import values
 from tests.formats import fields
-from tests.formats.shared_samples import ARGUMENTS, ENTRY, HEADER, STEP_DOWN, samples, stored
+from tests.formats.shared_samples import ARGUMENTS, ENTRY, ENUMS, HEADER, STEP_DOWN, samples, stored
 from tests.support.project_files import ROOT
 
 pytestmark = [pytest.mark.quick, pytest.mark.shows("S8")]
@@ -51,6 +51,10 @@ def test_entry_of_an_unknown_kind_hides_no_other_election() -> None:
 
 def test_stored_requests_to_step_down_are_read() -> None:
     assert reports.step_downs_in(Record(stored()["requests to step down"].encode(), 1, None)) == [STEP_DOWN]
+
+
+def test_stored_enums_are_read() -> None:
+    assert repr(values.unpack(json.loads(stored()["enums in a run"]))) == repr(ENUMS)
 
 
 def test_stored_arguments_are_read() -> None:

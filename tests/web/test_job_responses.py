@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from datetime import datetime, timezone
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +21,7 @@ from tests.support import eventually
 from tests.web.support_shop import idle_worker, past, timed
 
 pytest.importorskip("starlette")
-from tenure.web import schedule_text
+from tenure.web import commands, confidential, schedule_text
 from tenure.web.jobs import JobView, summarize
 from tenure.web.responses import ROWS_MAX, details, failure_groups, gauges, overview
 
@@ -44,6 +46,22 @@ def test_run_is_shown_as_retrying_from_its_first_failure(tenure_fake: FakeCoordi
     assert (run["state"], run["attempts"]) == ("retrying", 1)
     assert [each["error"] for each in run["failures"]] == ["ZeroDivisionError: division by zero"]
     assert job["workers"] == [{"node_id": "web-1", "version": 1}]
+
+
+@pytest.mark.shows("U13")
+def test_admin_can_enter_an_enum_as_it_is_shown(tenure_local: tenure.Coordinator) -> None:
+    got: list[str] = []
+    job = tenure.job(tenure_local, "job", max_attempts=1)(
+        lambda run: got.append(run.step("post", lambda key: object()).phrase)
+    )
+    job.run("a")
+    token = confidential.for_admin.set(True)
+    shown = json.loads(confidential.dumps(confidential.Confidential(HTTPStatus.OK)))
+    confidential.for_admin.reset(token)
+    assert shown == '{"$enum": "http:HTTPStatus.OK"}'
+    request = {"command": "supply", "name": "job", "id": "a", "step": "post", "result": json.loads(shown)}
+    asyncio.run(commands.execute(tenure_local.aio, request))
+    assert (job.run("a").state, got) == ("done", ["OK"])
 
 
 def test_scheduled_run_is_backlog_only_once_it_is_due(tenure_fake: FakeCoordinator) -> None:

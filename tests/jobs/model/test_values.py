@@ -16,7 +16,7 @@ import pytest
 
 import tenure
 from tenure.jobs import Run
-from tenure.jobs.model.placeholder import MissingResult
+from tenure.jobs.model.placeholder import MissingResult, describe_result
 from tenure.jobs.submission import ARGUMENTS_MAX_BYTES
 from tenure.testing import FakeCoordinator
 from tests.jobs.support_jobs import DAY, QUICK, crash, kill
@@ -191,4 +191,4 @@ def test_run_that_does_not_use_a_missing_result_finishes(tenure_local: tenure.Co
 )
 def test_any_use_of_a_missing_result_raises(use: Callable[[Any], object]) -> None:
     with pytest.raises(tenure.NonRetryableError, match="could not be stored"):
-        use(MissingResult.permanent("charge"))
+        use(MissingResult.permanent("charge", describe_result(object())))

@@ -154,7 +154,7 @@ MUTANTS = {
         seed=1,
     ),
     "a missing result becomes None": Mutant(
-        patched(MissingResult, "permanent", lambda step: None),
+        patched(MissingResult, "permanent", lambda step, description: None),
         _serving("receipts", "service errors", faults_s=8),
         SAFETY + "not the result",
         seed=1,

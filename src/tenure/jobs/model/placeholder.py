@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Mapping, Sequence
+from enum import Enum
 from functools import partial
 from types import FunctionType
-from typing import Final, NoReturn
+from typing import Any, Final, NoReturn
 
+from tenure.jobs.model.class_names import class_name, find_class
 from tenure.jobs.model.errors import NonRetryableError
 from tenure.runtime.text import program
 
@@ -17,34 +20,97 @@ _SPECIAL_METHODS: Final = (
 )
 
 
+Description = dict[str, Any]
+
+
+def describe_result(value: object) -> Description:
+    """Return what is stored instead of a result, so that its placeholder takes the same branches as the result."""
+    if isinstance(value, MissingResult):
+        return value._tenure_description
+    description: Description = {"kind": "object", "class": class_name(value.__class__)}
+    match value:
+        case Enum():
+            description["kind"] = "enum"
+        case {}:
+            description["kind"] = "mapping"
+            # The call has taken effect, so an error in the result's own code must not put the step in doubt.
+            with contextlib.suppress(Exception):
+                description["bool"] = bool(value)
+        case [*_]:
+            description["kind"] = "sequence"
+    return description
+
+
 class MissingResult:
     """Stands in for a step result that is unavailable, and raises an exception on any use.
 
     A run that never uses the result can finish normally, while a run that needs it fails instead of continuing with a
-    wrong value.
+    wrong value. ``isinstance`` gives the same answer as for the result, or raises if its class cannot be found.
     """
 
-    __slots__ = ("_tenure_error",)
+    __slots__ = ("_tenure_description", "_tenure_error")
 
-    def __init__(self, kind: type[Exception], message: str) -> None:
+    def __init__(self, description: Description, kind: type[Exception], message: str) -> None:
+        self._tenure_description = description
         self._tenure_error = (kind, message)
 
-    @classmethod
-    def permanent(cls, step: str) -> MissingResult:
-        return cls(
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        with contextlib.suppress(LookupError):
+            if (name := self._tenure_description["class"]) is not None:
+                return find_class(name)
+        kind, message = self._tenure_error
+        raise kind(message)
+
+    @staticmethod
+    def permanent(step: str, description: Description | None) -> MissingResult:
+        return _placeholder(
+            description,
             NonRetryableError,
             f"step {step!r} is done, but its result could not be stored and the call is not safe to repeat. Supply "
             f"the result with '{program()} jobs resolve JOB ID --step {step} --done --result JSON', and change the "
             "step to return only an id",
         )
 
-    @classmethod
-    def temporary(cls, step: str, error: str) -> MissingResult:
-        return cls(
+    @staticmethod
+    def temporary(step: str, description: Description | None, error: str) -> MissingResult:
+        return _placeholder(
+            description,
             RuntimeError,
             f"step {step!r} is done, but its result could not be stored, and repeating the call to get it failed: "
             f"{error}",
         )
+
+
+# ``match`` skips a mapping or sequence pattern without calling any method, unless the class is registered as one.
+@Mapping.register
+class _MissingMapping(MissingResult):
+    __slots__ = ()
+
+    def __bool__(self) -> bool:
+        # A logger tests a mapping that is its only argument, outside the code that catches errors in formatting.
+        if "bool" not in self._tenure_description:
+            _refuse(self)
+        return bool(self._tenure_description["bool"])
+
+
+@Sequence.register
+class _MissingSequence(MissingResult):
+    __slots__ = ()
+
+
+_CLASSES: Final = {"object": MissingResult, "mapping": _MissingMapping, "sequence": _MissingSequence}
+
+
+def _placeholder(description: Description | None, kind: type[Exception], message: str) -> MissingResult:
+    """Return a placeholder, or raise its error at once if nothing can stand in for the result.
+
+    That is so for an enum member, because a placeholder cannot notice a comparison with ``is``. It is also so for a
+    result that another release has described differently or not at all, because that may have been an enum member.
+    """
+    if description is None or description["kind"] not in _CLASSES:
+        raise kind(message)
+    return _CLASSES[description["kind"]](description, kind, message)
 
 
 def _refuse(self: MissingResult, *_: object, **__: object) -> NoReturn:
@@ -65,7 +131,7 @@ def refuse_if_captured(do: object) -> None:
             with contextlib.suppress(ValueError):
                 values.append(cell.cell_contents)
     for value in values:
-        if type(value) is MissingResult:
+        if issubclass(type(value), MissingResult):
             _refuse(value)
 
 

@@ -1,0 +1,319 @@
+"""A retry takes the same branch on an argument or a step's result as the first attempt, or it fails visibly."""
+
+from __future__ import annotations
+
+import enum
+import logging
+import sqlite3
+import sys
+from collections.abc import Callable
+from contextlib import closing
+from dataclasses import dataclass
+from pathlib import Path
+from types import ModuleType
+from typing import Any, NamedTuple
+
+import pytest
+
+import tenure
+import tenure.aio
+from tenure.jobs import Run, RunState
+from tenure.jobs.model.placeholder import MissingResult
+from tenure.jobs.model.values import pack, unpack
+from tenure.testing import JobDriver
+from tests.jobs.support_jobs import QUICK
+
+pytestmark = [pytest.mark.quick, pytest.mark.shows("U13")]
+
+Outcome = enum.Enum("Outcome", "PAID DECLINED")
+Priority = enum.IntEnum("Priority", "LOW HIGH")
+Access = enum.Flag("Access", "READ WRITE DELETE")
+Bits = enum.IntFlag("Bits", "ONE TWO")
+SHOP = "import enum\nOutcome = enum.Enum('Outcome', 'PAID DECLINED')"
+
+
+class Order:
+    class Status(str, enum.Enum):
+        OPEN = "open"
+
+
+class Corner(tuple[int, int], enum.Enum):
+    ORIGIN = (0, 0)
+
+
+@dataclass
+class Payment:
+    id: str
+
+
+class Pair(NamedTuple):
+    left: int
+    right: int
+
+
+class Text(str):
+    pass
+
+
+def local_enum(*bases: type) -> Any:
+    class Local(*bases, enum.Enum):  # type: ignore[misc]
+        PAID = "paid"
+
+    return Local.PAID
+
+
+def local_object() -> object:
+    class Local:
+        pass
+
+    return Local()
+
+
+def load(monkeypatch: pytest.MonkeyPatch, name: str, source: str = SHOP, file: str = "/app/shop.py") -> Any:
+    module = ModuleType(name)
+    module.__file__ = file
+    monkeypatch.setitem(sys.modules, name, module)
+    exec(source, vars(module))
+    return module
+
+
+def retried(
+    coordinator: tenure.Coordinator,
+    result: object,
+    use: Callable[[Any], object] = lambda result: result,
+    between: Callable[[], object] = lambda: None,
+    **options: Any,
+) -> tuple[RunState, list[Any]]:
+    """Make two attempts, and return the run and what ``use`` made of the step's result in each."""
+    seen = []
+
+    @tenure.job(coordinator, "job", max_attempts=2, **QUICK)
+    def job(run: Run) -> None:
+        seen.append(use(run.step("charge", lambda key: result, **options)))
+        if run.attempt == 1:
+            raise OSError
+
+    job.run("a")
+    between()
+    return job.run("a"), seen
+
+
+def through_storage(value: object) -> Any:
+    return unpack(pack(value, "the value", 1000))
+
+
+def test_enum_is_the_same_member_in_every_attempt(tenure_local: tenure.Coordinator) -> None:
+    state, seen = retried(tenure_local, Outcome.PAID, lambda result: result is Outcome.PAID)
+    assert (state.state, seen, state.steps[0].result) == ("done", [True, True], Outcome.PAID)
+
+
+def test_enum_is_an_argument(tenure_local: tenure.Coordinator) -> None:
+    seen = []
+    tenure.job(tenure_local, "job")(lambda run, outcome: seen.append(outcome)).run("a", Outcome.PAID)
+    assert seen == [Outcome.PAID]
+
+
+@pytest.mark.parametrize(
+    "member",
+    [Priority.HIGH, Order.Status.OPEN, Corner.ORIGIN, Access.READ | Access.DELETE, Access(0), Bits(9), ~Bits.ONE],
+    ids=repr,
+)
+def test_every_kind_of_enum_keeps_its_identity(member: enum.Enum) -> None:
+    assert through_storage(member) is member
+
+
+def test_django_choices_keep_their_identity(monkeypatch: pytest.MonkeyPatch) -> None:
+    pytest.importorskip("django")
+    shop = load(monkeypatch, "shop", "from django.db import models\nclass Size(models.TextChoices): S = 's', 'Small'")
+    assert through_storage(shop.Size.S) is shop.Size.S
+
+
+def test_enums_in_containers_and_keys() -> None:
+    value = {Outcome.PAID: [{"a": Priority.LOW}], Order.Status.OPEN: 1, "$tenure": 2}
+    assert repr(through_storage(value)) == repr(value)
+
+
+def test_other_keys_become_strings_beside_an_enum_too() -> None:
+    assert through_storage({Outcome.PAID: 0, 1: 0, None: 0}) == {Outcome.PAID: 0, "1": 0, "null": 0}
+
+
+@pytest.mark.parametrize(
+    "source",
+    [SHOP.replace("PAID", "SETTLED"), SHOP.replace("Outcome", "Result"), "class Outcome: PAID = 1"],
+    ids=["member", "class", "no enum"],
+)
+def test_renamed_enum_fails_the_run(
+    tenure_local: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch, source: str
+) -> None:
+    paid = load(monkeypatch, "shop").Outcome.PAID
+    state, seen = retried(tenure_local, paid, between=lambda: load(monkeypatch, "shop", source))
+    assert (state.state, seen, "shop:Outcome.PAID" in str(state.error)) == ("failed", [paid], True)
+
+
+def test_run_with_an_unknown_argument_waits_for_the_right_code(
+    tenure_local: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    seen = []
+    job = tenure.job(tenure_local, "job", **QUICK)(lambda run, outcome=None: seen.append(outcome))
+    job.submit("a", load(monkeypatch, "shop").Outcome.PAID)
+    load(monkeypatch, "shop", "")
+    assert job.run("a").state == "waiting"
+    shop = load(monkeypatch, "shop")
+    assert (job.run("a").state, seen) == ("done", [shop.Outcome.PAID])
+
+
+def test_aliases_keep_a_renamed_enum_readable(monkeypatch: pytest.MonkeyPatch) -> None:
+    stored = pack(load(monkeypatch, "shop").Outcome.PAID, "the value", 1000)
+    shop = load(monkeypatch, "shop", "import enum\nOutcome = Result = enum.Enum('Result', {'SETTLED': 7, 'PAID': 7})")
+    assert unpack(stored) is shop.Result.SETTLED
+
+
+def test_renumbered_flags_keep_their_meaning(monkeypatch: pytest.MonkeyPatch) -> None:
+    stored = pack(load(monkeypatch, "shop", "import enum\nF = enum.Flag('F', 'A B')").F(3), "the value", 1000)
+    flags = load(monkeypatch, "shop", "import enum\nF = enum.Flag('F', 'NEW A B')").F
+    assert unpack(stored) is flags.A | flags.B
+
+
+@pytest.mark.parametrize(("writer", "reader"), [("shop", "__main__"), ("__main__", "shop"), ("__mp_main__", "shop")])
+def test_script_and_its_imported_form_share_enums(monkeypatch: pytest.MonkeyPatch, writer: str, reader: str) -> None:
+    with monkeypatch.context() as other_process:
+        module = load(other_process, writer)
+        if writer == "__mp_main__":
+            other_process.setitem(sys.modules, "__main__", module)
+        stored = pack(module.Outcome.PAID, "the value", 1000)
+    paid = load(monkeypatch, reader).Outcome.PAID
+    assert unpack(stored) is paid
+
+
+def test_script_that_is_also_imported_is_not_guessed(monkeypatch: pytest.MonkeyPatch) -> None:
+    stored = pack(load(monkeypatch, "shop").Outcome.PAID, "the value", 1000)
+    load(monkeypatch, "__main__")
+    with pytest.raises(LookupError, match="defined twice"):
+        unpack(stored)
+
+
+def test_decoding_imports_nothing(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    stored = pack(load(monkeypatch, "shop").Outcome.PAID, "the value", 1000)
+    load(monkeypatch, "shop", "def __getattr__(name): raise SystemError('a lazy import')")
+    with pytest.raises(LookupError):
+        unpack(stored)
+    (tmp_path / "shop.py").write_text(SHOP)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.delitem(sys.modules, "shop")
+    with pytest.raises(LookupError):
+        unpack(stored)
+
+
+def test_local_enum_is_refused_as_an_argument() -> None:
+    with pytest.raises(tenure.UsageError, match="top level of a module"):
+        through_storage(local_enum())
+
+
+def test_local_enum_as_a_result_fails_only_a_retry(tenure_local: tenure.Coordinator) -> None:
+    state, seen = retried(tenure_local, paid := local_enum())
+    assert (state.state, seen, "--step charge --done --result" in str(state.error)) == ("failed", [paid], True)
+
+
+def test_local_enum_is_fetched_again_with_its_key(tenure_local: tenure.Coordinator) -> None:
+    state, seen = retried(tenure_local, paid := local_enum(), key_ttl=100)
+    assert (state.state, seen) == ("done", [paid, paid])
+
+
+@pytest.mark.parametrize(
+    ("result", "kind"), [(Pair(1, 2), list), (Text("a"), str), (local_enum(str), str)], ids=["tuple", "str", "enum"]
+)
+def test_subclass_of_a_json_type_is_that_type_in_every_attempt(
+    tenure_local: tenure.Coordinator, result: object, kind: type
+) -> None:
+    assert retried(tenure_local, result, type)[1] == [kind, kind]
+
+
+def branch(result: object) -> str:
+    match result:
+        case Payment(id="declined"):
+            return "declined"
+        case {"status": "paid"}:
+            return "paid"
+        case [_, _]:
+            return "two"
+    return "other"
+
+
+@pytest.mark.parametrize(
+    "result", [Payment("declined"), {"status": "paid", "body": b""}, (b"", b"")], ids=["class", "mapping", "sequence"]
+)
+def test_match_on_a_missing_result_fails_the_run(tenure_local: tenure.Coordinator, result: object) -> None:
+    state, seen = retried(tenure_local, result, branch)
+    assert (state.state, seen, "could not be stored" in str(state.error)) == ("failed", [branch(result)], True)
+
+
+def test_isinstance_on_a_missing_result_gives_the_first_answer(tenure_local: tenure.Coordinator) -> None:
+    state, seen = retried(tenure_local, Payment("a"), lambda got: (isinstance(got, Payment), isinstance(got, dict)))
+    assert (state.state, seen, state.steps[0].result) == ("done", [(True, False)] * 2, None)
+
+
+def test_isinstance_fails_the_run_if_the_class_is_unknown(tenure_local: tenure.Coordinator) -> None:
+    result = local_object()
+    state, seen = retried(tenure_local, result, lambda got: isinstance(got, type(result)))
+    assert (state.state, seen) == ("failed", [True])
+
+
+def test_transactional_step_remembers_the_class_too(tenure_local: tenure.Coordinator, tmp_path: Path) -> None:
+    with closing(sqlite3.connect(tmp_path / "shop.db", check_same_thread=False)) as db:
+        _, seen = retried(tenure_local, Payment("a"), lambda got: isinstance(got, Payment), connection=db)
+    assert seen == [True, True]
+
+
+def test_missing_result_of_an_earlier_format_is_refused() -> None:
+    with pytest.raises(tenure.NonRetryableError, match="could not be stored"):
+        MissingResult.permanent("charge", None)
+
+
+@pytest.mark.parametrize("result", [Payment("a"), {"body": b""}], ids=["object", "mapping"])
+def test_missing_result_can_be_passed_to_a_logger(tenure_local: tenure.Coordinator, result: object) -> None:
+    logger = logging.Logger("shop")
+    logger.addHandler(logging.NullHandler())
+    assert retried(tenure_local, result, lambda got: logger.info("charged %s", got))[0].state == "done"
+
+
+@pytest.mark.parametrize("result", [local_object(), [b""]], ids=["unknown class", "list"])
+def test_missing_result_can_be_returned_by_a_step_and_by_the_job(
+    tenure_local: tenure.Coordinator, result: object
+) -> None:
+    @tenure.job(tenure_local, "job", **QUICK)
+    def job(run: Run) -> object:
+        results = [run.step("charge", lambda key: result)]
+        if run.attempt == 1:
+            raise OSError
+        return run.step("pass on", lambda key: results[0])
+
+    assert [job.run("a").state for _ in range(2)] == ["waiting", "done"]
+
+
+def test_missing_result_can_be_returned_by_an_asyncio_job(tenure_local: tenure.Coordinator) -> None:
+    async def charge(key: str) -> object:
+        return local_object()
+
+    @tenure.aio.job(tenure_local.aio, "job", **QUICK)
+    async def job(run: tenure.jobs.AsyncRun) -> object:
+        result = await run.step("charge", charge)
+        if run.attempt == 1:
+            raise tenure.NotDone
+        return result
+
+    with JobDriver(job) as driver:
+        assert driver.run("a").state == "done"
+
+
+def test_arguments_of_a_run_can_be_submitted_again_without_the_class(
+    tenure_local: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job = tenure.job(tenure_local, "job")(lambda run, outcomes: None)
+    paid = load(monkeypatch, "shop").Outcome.PAID
+    job.submit("a", {paid: paid})
+    with monkeypatch.context() as operator:
+        operator.delitem(sys.modules, "shop")
+        args = tenure_local.jobs.run("job", "a").args
+        assert args == ({"shop:Outcome.PAID": "shop:Outcome.PAID"},)
+        tenure_local.jobs.submit("job", "b", *args)
+    assert tenure_local.jobs.run("job", "b").args == ({paid: paid},)
