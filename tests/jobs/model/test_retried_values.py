@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import enum
+import importlib
 import logging
 import sqlite3
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
@@ -317,3 +318,120 @@ def test_arguments_of_a_run_can_be_submitted_again_without_the_class(
         assert args == ({"shop:Outcome.PAID": "shop:Outcome.PAID"},)
         tenure_local.jobs.submit("job", "b", *args)
     assert tenure_local.jobs.run("job", "b").args == ({paid: paid},)
+
+
+@pytest.fixture
+def gateway(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Any]:
+    """An installed module, which ``new_worker`` unloads."""
+    (tmp_path / "gateway.py").write_text(f"{SHOP}\nclass Response(Exception): pass")
+    monkeypatch.syspath_prepend(tmp_path)
+    yield importlib.import_module("gateway")
+    new_worker()
+
+
+def new_worker() -> None:
+    sys.modules.pop("gateway", None)
+
+
+@pytest.mark.parametrize("shape", [lambda paid: paid, lambda paid: {paid: 1}], ids=["member", "key"])
+def test_unused_enum_need_not_be_imported(tenure_local: tenure.Coordinator, gateway: Any, shape: Any) -> None:
+    state, _ = retried(tenure_local, shape(gateway.Outcome.PAID), lambda got: None, new_worker)
+    assert (state.state, "gateway" in sys.modules) == ("done", False)
+
+
+def test_rest_of_a_result_is_usable_without_its_enum(tenure_local: tenure.Coordinator, gateway: Any) -> None:
+    state, seen = retried(tenure_local, {"id": 7, "is": gateway.Outcome.PAID}, lambda got: got["id"], new_worker)
+    assert (state.state, seen) == ("done", [7, 7])
+
+
+def test_use_of_an_enum_that_is_not_imported_fails(tenure_local: tenure.Coordinator, gateway: Any) -> None:
+    state, _ = retried(tenure_local, gateway.Outcome.PAID, lambda got: got == 1, new_worker)
+    assert (state.state, "gateway is not imported" in str(state.error)) == ("failed", True)
+
+
+def test_enum_of_a_removed_module_fails_at_once(
+    tenure_local: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    paid = load(monkeypatch, "shop").Outcome.PAID
+    state, seen = retried(tenure_local, paid, between=lambda: monkeypatch.delitem(sys.modules, "shop"))
+    assert (state.state, len(seen)) == ("failed", 1)
+
+
+@pytest.mark.usefixtures("gateway")
+@pytest.mark.parametrize("otherwise", ["step", "return", "cancel"])
+def test_enum_that_is_imported_too_late_repeats_the_attempt(tenure_local: tenure.Coordinator, otherwise: str) -> None:
+    calls: list[str] = []
+
+    @tenure.job(tenure_local, "job", **QUICK)
+    def job(run: Run) -> None:
+        outcome = run.step("charge", lambda key: importlib.import_module("gateway").Outcome.PAID)
+        if run.attempt == 1:
+            new_worker()
+            raise OSError
+        if outcome is importlib.import_module("gateway").Outcome.PAID:
+            run.step("ship", lambda key: calls.append("ship"))
+        elif otherwise == "cancel":
+            raise tenure.Cancel("not paid")
+        elif otherwise == "step":
+            run.step("remind", lambda key: calls.append("remind"))
+
+    assert ([job.run("a").state for _ in range(3)], calls) == (["waiting", "waiting", "done"], ["ship"])
+
+
+def test_missing_result_of_an_unloaded_class_can_be_logged(tenure_local: tenure.Coordinator, gateway: Any) -> None:
+    def use(got: object) -> tuple[bool, bool]:
+        logging.LogRecord("shop", logging.INFO, "", 0, "%s", (got,), None)
+        return isinstance(got, Exception), isinstance(got, importlib.import_module("gateway").Response)
+
+    state, seen = retried(tenure_local, gateway.Response(), use, new_worker)
+    assert (state.state, seen) == ("done", [(True, True)] * 2)
+
+
+def test_script_in_a_package_finds_its_enums(monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as submitter:
+        stored = pack(load(submitter, "shop.worker").Outcome.PAID, "the value", 1000)
+    paid = load(monkeypatch, "__main__", file="/app/shop/worker.py").Outcome.PAID
+    assert unpack(stored) is paid
+    load(monkeypatch, "__main__", file="/app/billing/worker.py")
+    with pytest.raises(LookupError):
+        unpack(stored)
+
+
+@pytest.mark.parametrize(("value", "alias"), [("'paid'", ""), ("1", "E.PAID = E.SETTLED")])
+def test_renamed_member_of_a_unique_enum(monkeypatch: pytest.MonkeyPatch, value: str, alias: str) -> None:
+    source = f"import enum\n@enum.unique\nclass E(enum.Enum): PAID = {value}\n"
+    stored = pack(load(monkeypatch, "shop", source).E.PAID, "the value", 1000)
+    shop = load(monkeypatch, "shop", source.replace("PAID", "SETTLED") + alias)
+    assert unpack(stored) is shop.E.SETTLED
+
+
+def test_renamed_member_of_the_standard_library(monkeypatch: pytest.MonkeyPatch) -> None:
+    source = "import enum\nclass HTTPStatus(enum.IntEnum): TOO_BIG = 413"
+    with monkeypatch.context() as other_python:
+        stored = pack(load(other_python, "http", source).HTTPStatus(413), "the value", 1000)
+    assert unpack(stored) is importlib.import_module("http").HTTPStatus(413)
+
+
+@pytest.mark.parametrize("base", ["int", "str"])
+def test_automatic_numbers_do_not_identify_a_member(monkeypatch: pytest.MonkeyPatch, base: str) -> None:
+    source = f"import enum\nclass E({base}, enum.Enum): PAID = enum.auto()"
+    stored = pack(load(monkeypatch, "shop", source).E.PAID, "the value", 1000)
+    load(monkeypatch, "shop", source.replace("PAID", "DECLINED"))
+    with pytest.raises(LookupError):
+        unpack(stored)
+
+
+def test_repeated_member_takes_little_room() -> None:
+    value = {str(id): Order.Status.OPEN for id in range(300)}
+    assert repr(unpack(pack(value, "the value", 4096))) == repr(value)
+
+
+def test_strings_are_not_mistaken_for_members() -> None:
+    value = {Outcome.PAID: "$0", "$0": ["$", "$$1", Outcome.PAID]}
+    assert through_storage(value) == value
+
+
+def test_one_base_does_not_answer_for_another(tenure_local: tenure.Coordinator, gateway: Any) -> None:
+    gateway.Both = type("Both", (Payment, Order), {"__module__": "gateway"})
+    state, seen = retried(tenure_local, gateway.Both("a"), lambda got: isinstance(got, Order), new_worker)
+    assert (state.state, seen) == ("failed", [True])

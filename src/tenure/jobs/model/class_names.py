@@ -7,11 +7,16 @@ that are already loaded are searched, because stored data must never cause an im
 from __future__ import annotations
 
 import contextlib
+import importlib.util
 import inspect
 import sys
 from enum import Enum, Flag
-from pathlib import PurePath
+from pathlib import Path
 from typing import cast
+
+
+class NotImportedYet(LookupError):
+    """The class's module is installed but not loaded, so no code in this process can refer to the class so far."""
 
 
 def class_name(kind: type) -> str | None:
@@ -28,13 +33,28 @@ def class_name(kind: type) -> str | None:
 def find_class(name: str) -> type:
     """Return the class with this name. Raises LookupError if there is none, or more than one."""
     module, _, path = name.partition(":")
-    modules = [module, "__main__"] if module == _script_name() else [module]
+    modules = [module, "__main__"] if _is_script(module) else [module]
     found = [kind for each in modules if (kind := _class_in(each, path)) is not None]
     if any(kind is not found[0] for kind in found):
         raise LookupError(f"{path} is defined twice, because the script has also been imported as {module}")
-    if not found:
-        raise LookupError(f"{module} has no class {path}" if module in sys.modules else f"{module} is not imported")
-    return found[0]
+    if found:
+        return found[0]
+    if any(each in sys.modules for each in modules):
+        raise LookupError(f"{module} has no class {path}")
+    if _is_installed(module):
+        raise NotImportedYet(f"{module} is not imported")
+    raise LookupError(f"there is no module {module}")
+
+
+def _is_installed(module: str) -> bool:
+    """Return whether the outermost part of a module's name that is not loaded yet could be imported."""
+    # ``find_spec`` would import a parent that is not loaded.
+    while (parent := module.rpartition(".")[0]) and parent not in sys.modules:
+        module = parent
+    try:
+        return importlib.util.find_spec(module) is not None
+    except (ImportError, ValueError):
+        return False
 
 
 def _class_in(module: str, path: str) -> type | None:
@@ -51,7 +71,17 @@ def _script_name() -> str:
     main = sys.modules.get("__main__")
     if spec := getattr(main, "__spec__", None):
         return str(spec.name)
-    return PurePath(getattr(main, "__file__", None) or "__main__").stem
+    return _script_path().name
+
+
+def _is_script(module: str) -> bool:
+    """Return whether the module is this process's script, as ``python shop/worker.py`` runs ``shop.worker``."""
+    parts = tuple(module.split("."))
+    return module == _script_name() or (len(parts) > 1 and _script_path().parts[-len(parts) :] == parts)
+
+
+def _script_path() -> Path:
+    return Path(getattr(sys.modules.get("__main__"), "__file__", None) or "__main__").with_suffix("")
 
 
 def member_name(member: Enum) -> str | None:
@@ -79,12 +109,29 @@ def _flag_names(flags: Enum) -> str:
     return "|".join(names)
 
 
-def find_member(name: str) -> Enum:
-    """Return the member with this name. Raises LookupError if there is none."""
+def lasting_value(member: Enum) -> str | int | None:
+    """Return a member's value if it still identifies the member after a rename, or else None.
+
+    An application's numbers do not, because ``auto()`` gives them to other members when one is added or removed. In an
+    enum of strings, ``auto()`` can produce such numbers as text.
+    """
+    value = member._value_
+    is_word = type(value) is str and not value.isdigit()
+    is_standard_number = type(value) is int and type(member).__module__ in sys.stdlib_module_names
+    return value if is_word or is_standard_number else None
+
+
+def find_member(name: str, value: str | int | None = None) -> Enum:
+    """Return the member with this name, or else with this ``lasting_value``. Raises LookupError if there is none."""
     owner, _, member = name.rpartition(".")
     kind = find_class(owner)
-    if issubclass(kind, Enum) and member in kind.__members__:
-        return kind.__members__[member]
+    if issubclass(kind, Enum):
+        # An enum that forbids aliases, as Django's do, can keep an old name as a plain attribute.
+        if type(named := kind.__members__.get(member, vars(kind).get(member))) is kind:
+            return named
+        for candidate in kind.__members__.values():
+            if value is not None and candidate._value_ == value:
+                return candidate
     if issubclass(kind, Flag):
         with contextlib.suppress(ValueError):
             bits = 0

@@ -1,4 +1,4 @@
-"""The placeholder that a completed step returns when its result could not be stored."""
+"""The placeholder that a completed step returns when its result could not be stored or cannot be read yet."""
 
 from __future__ import annotations
 
@@ -9,8 +9,9 @@ from functools import partial
 from types import FunctionType
 from typing import Any, Final, NoReturn
 
-from tenure.jobs.model.class_names import class_name, find_class
+from tenure.jobs.model.class_names import NotImportedYet, class_name, find_class
 from tenure.jobs.model.errors import NonRetryableError
+from tenure.jobs.model.values import missing_member_text, unpack, unpack_for_status
 from tenure.runtime.text import program
 
 _BINARY_OPERATORS: Final = "add sub mul matmul truediv floordiv mod divmod pow lshift rshift and or xor"
@@ -27,7 +28,7 @@ def describe_result(value: object) -> Description:
     """Return what is stored instead of a result, so that its placeholder takes the same branches as the result."""
     if isinstance(value, MissingResult):
         return value._tenure_description
-    description: Description = {"kind": "object", "class": class_name(value.__class__)}
+    description: Description = {"kind": "object", "classes": [class_name(each) for each in value.__class__.__mro__]}
     match value:
         case Enum():
             description["kind"] = "enum"
@@ -41,11 +42,30 @@ def describe_result(value: object) -> Description:
     return description
 
 
+def _nearest_class(names: list[str | None]) -> type | None:
+    """Given the names of a class and its bases, return a class for which ``isinstance`` gives the same answers."""
+    loaded = []
+    for name in names:
+        if name is None:
+            return None
+        try:
+            found = find_class(name)
+        except NotImportedYet:
+            # Nobody can be asking about this class.
+            continue
+        except LookupError:
+            return None
+        if name == names[0]:
+            return found
+        loaded.append(found)
+    return loaded[0] if loaded and set(loaded) <= set(loaded[0].__mro__) else None
+
+
 class MissingResult:
     """Stands in for a step result that is unavailable, and raises an exception on any use.
 
     A run that never uses the result can finish normally, while a run that needs it fails instead of continuing with a
-    wrong value. ``isinstance`` gives the same answer as for the result, or raises if its class cannot be found.
+    wrong value. ``isinstance`` gives the same answer as for the result, or raises if that answer is not known.
     """
 
     __slots__ = ("_tenure_description", "_tenure_error")
@@ -56,9 +76,8 @@ class MissingResult:
 
     @property  # type: ignore[misc]
     def __class__(self) -> type:
-        with contextlib.suppress(LookupError):
-            if (name := self._tenure_description["class"]) is not None:
-                return find_class(name)
+        if (found := _nearest_class(self._tenure_description["classes"])) is not None:
+            return found
         kind, message = self._tenure_error
         raise kind(message)
 
@@ -111,6 +130,42 @@ def _placeholder(description: Description | None, kind: type[Exception], message
     if description is None or description["kind"] not in _CLASSES:
         raise kind(message)
     return _CLASSES[description["kind"]](description, kind, message)
+
+
+class StoredResults:
+    """Reads the results of steps for one attempt, with a placeholder for an enum that is not imported yet.
+
+    A placeholder cannot notice ``is``. That is harmless only while its enum stays unloaded, so the attempt must call
+    ``check`` before it acts on a branch that it has taken.
+    """
+
+    def __init__(self) -> None:
+        self._replaced: set[str] = set()
+
+    def read(self, stored: Any) -> Any:
+        try:
+            return unpack(stored, self._placeholder)
+        except NotImportedYet as error:
+            # A placeholder cannot be a dict's key, so one replaces the whole result.
+            return _placeholder(describe_result(unpack_for_status(stored)), LookupError, str(error))
+
+    def _placeholder(self, name: str, error: LookupError) -> MissingResult:
+        message = missing_member_text(name, error)
+        if not isinstance(error, NotImportedYet):
+            raise LookupError(message) from None
+        self._replaced.add(name)
+        owner = name.rpartition(".")[0]
+        return MissingResult({"kind": "enum", "classes": [owner]}, NotImportedYet, message)
+
+    def check(self) -> None:
+        """Raise LookupError if an enum has been imported since a placeholder was returned for its member."""
+        for name in self._replaced:
+            with contextlib.suppress(NotImportedYet):
+                find_class(name.rpartition(".")[0])
+                raise LookupError(
+                    f"a step returned the stored enum member {name} before its module was imported, so the attempt "
+                    "may have taken a wrong branch. Import the enum when the worker starts"
+                )
 
 
 def _refuse(self: MissingResult, *_: object, **__: object) -> NoReturn:
