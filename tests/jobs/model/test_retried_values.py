@@ -333,49 +333,24 @@ def new_worker() -> None:
     sys.modules.pop("gateway", None)
 
 
-@pytest.mark.parametrize("shape", [lambda paid: paid, lambda paid: {paid: 1}], ids=["member", "key"])
-def test_unused_enum_need_not_be_imported(tenure_local: tenure.Coordinator, gateway: Any, shape: Any) -> None:
-    state, _ = retried(tenure_local, shape(gateway.Outcome.PAID), lambda got: None, new_worker)
-    assert (state.state, "gateway" in sys.modules) == ("done", False)
-
-
-def test_rest_of_a_result_is_usable_without_its_enum(tenure_local: tenure.Coordinator, gateway: Any) -> None:
-    state, seen = retried(tenure_local, {"id": 7, "is": gateway.Outcome.PAID}, lambda got: got["id"], new_worker)
-    assert (state.state, seen) == ("done", [7, 7])
-
-
-def test_use_of_an_enum_that_is_not_imported_fails(tenure_local: tenure.Coordinator, gateway: Any) -> None:
-    state, _ = retried(tenure_local, gateway.Outcome.PAID, lambda got: got == 1, new_worker)
-    assert (state.state, "gateway is not imported" in str(state.error)) == ("failed", True)
-
-
-def test_enum_of_a_removed_module_fails_at_once(
-    tenure_local: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    paid = load(monkeypatch, "shop").Outcome.PAID
-    state, seen = retried(tenure_local, paid, between=lambda: monkeypatch.delitem(sys.modules, "shop"))
-    assert (state.state, len(seen)) == ("failed", 1)
-
-
-@pytest.mark.usefixtures("gateway")
-@pytest.mark.parametrize("otherwise", ["step", "return", "cancel"])
-def test_enum_that_is_imported_too_late_repeats_the_attempt(tenure_local: tenure.Coordinator, otherwise: str) -> None:
-    calls: list[str] = []
+def test_attempt_fails_until_the_enum_of_a_result_is_imported(tenure_local: tenure.Coordinator, gateway: Any) -> None:
+    shipped: list[str] = []
 
     @tenure.job(tenure_local, "job", **QUICK)
     def job(run: Run) -> None:
-        outcome = run.step("charge", lambda key: importlib.import_module("gateway").Outcome.PAID)
+        outcome = run.step("charge", lambda key: gateway.Outcome.PAID)
         if run.attempt == 1:
             new_worker()
             raise OSError
         if outcome is importlib.import_module("gateway").Outcome.PAID:
-            run.step("ship", lambda key: calls.append("ship"))
-        elif otherwise == "cancel":
-            raise tenure.Cancel("not paid")
-        elif otherwise == "step":
-            run.step("remind", lambda key: calls.append("remind"))
+            run.step("ship", shipped.append)
 
-    assert ([job.run("a").state for _ in range(3)], calls) == (["waiting", "waiting", "done"], ["ship"])
+    job.run("a")
+    state = job.run("a")
+    assert (state.state, "gateway is not imported" in str(state.error)) == ("waiting", True)
+    assert "gateway" not in sys.modules
+    importlib.import_module("gateway")
+    assert (job.run("a").state, len(shipped)) == ("done", 1)
 
 
 def test_missing_result_of_an_unloaded_class_can_be_logged(tenure_local: tenure.Coordinator, gateway: Any) -> None:

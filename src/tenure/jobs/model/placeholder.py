@@ -1,4 +1,4 @@
-"""The placeholder that a completed step returns when its result could not be stored or cannot be read yet."""
+"""The placeholder that a completed step returns when its result could not be stored."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from typing import Any, Final, NoReturn
 
 from tenure.jobs.model.class_names import NotImportedYet, class_name, find_class
 from tenure.jobs.model.errors import NonRetryableError
-from tenure.jobs.model.values import missing_member_text, unpack, unpack_for_status
 from tenure.runtime.text import program
 
 _BINARY_OPERATORS: Final = "add sub mul matmul truediv floordiv mod divmod pow lshift rshift and or xor"
@@ -130,42 +129,6 @@ def _placeholder(description: Description | None, kind: type[Exception], message
     if description is None or description["kind"] not in _CLASSES:
         raise kind(message)
     return _CLASSES[description["kind"]](description, kind, message)
-
-
-class StoredResults:
-    """Reads the results of steps for one attempt, with a placeholder for an enum that is not imported yet.
-
-    A placeholder cannot notice ``is``. That is harmless only while its enum stays unloaded, so the attempt must call
-    ``check`` before it acts on a branch that it has taken.
-    """
-
-    def __init__(self) -> None:
-        self._replaced: set[str] = set()
-
-    def read(self, stored: Any) -> Any:
-        try:
-            return unpack(stored, self._placeholder)
-        except NotImportedYet as error:
-            # A placeholder cannot be a dict's key, so one replaces the whole result.
-            return _placeholder(describe_result(unpack_for_status(stored)), LookupError, str(error))
-
-    def _placeholder(self, name: str, error: LookupError) -> MissingResult:
-        message = missing_member_text(name, error)
-        if not isinstance(error, NotImportedYet):
-            raise LookupError(message) from None
-        self._replaced.add(name)
-        owner = name.rpartition(".")[0]
-        return MissingResult({"kind": "enum", "classes": [owner]}, NotImportedYet, message)
-
-    def check(self) -> None:
-        """Raise LookupError if an enum has been imported since a placeholder was returned for its member."""
-        for name in self._replaced:
-            with contextlib.suppress(NotImportedYet):
-                find_class(name.rpartition(".")[0])
-                raise LookupError(
-                    f"a step returned the stored enum member {name} before its module was imported, so the attempt "
-                    "may have taken a wrong branch. Import the enum when the worker starts"
-                )
 
 
 def _refuse(self: MissingResult, *_: object, **__: object) -> NoReturn:
