@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+import http
 import importlib
 import logging
 import sqlite3
@@ -384,7 +385,7 @@ def test_renamed_member_of_the_standard_library(monkeypatch: pytest.MonkeyPatch)
     source = "import enum\nclass HTTPStatus(enum.IntEnum): TOO_BIG = 413"
     with monkeypatch.context() as other_python:
         stored = pack(load(other_python, "http", source).HTTPStatus(413), "the value", 1000)
-    assert unpack(stored) is importlib.import_module("http").HTTPStatus(413)
+    assert unpack(stored) is http.HTTPStatus(413)
 
 
 @pytest.mark.parametrize("base", ["int", "str"])
