@@ -27,6 +27,7 @@ FOUND = {
     "a key whose hang ends during a refresh moves to another process": ("elections", "slow", 576375220),
     "a leader whose event loop was blocked at its election still yields": ("elections", "group", 576375217),
     "the success of one slot does not hide a timeout in another": ("elections", "group", 698466183),
+    "keys spread when the backoff after a long outage ends": ("elections", "mixed", 831503063),
 }
 
 

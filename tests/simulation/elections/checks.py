@@ -572,6 +572,10 @@ class Judge:
         elif self._faults:
             # A wait may have doubled once, if it ran out during the attempts of the others.
             wait_s = 2 * max(FIRST_WAIT_S, FIRST_WAIT_ATTEMPTS * self._attempt_s)
+            if script.kind == "supervisor" and self._attempt_s >= SLOW_FAILURE_S:
+                # A process whose slow keys have all moved does not fail during its wait, so that doubles again.
+                outage_s = max(each.ended - each.began for each in script.phases if each.is_shared_outage)
+                wait_s = max(wait_s, min(LONGEST_WAIT_S, outage_s))
         elif script.has_timeout and any(ended - began > OVERRUN_S for began, ended in self.overruns):
             # A function that does not stop sends no heartbeats either, so it has timed out.
             wait_s = FIRST_WAIT_ATTEMPTS * script.timeout_s
