@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import gc
 import importlib
+import logging
 import os
 import signal
 from collections import Counter
@@ -96,6 +97,16 @@ def short_garbage_collections() -> None:
 def fresh_warnings() -> None:
     """Let each test see the warnings that a process logs only once."""
     logs._warned.forget()
+
+
+@pytest.fixture(autouse=True)
+def restore_logging() -> Iterator[None]:
+    """Restore the root logger after each test, because a command that runs in this process configures logging."""
+    root = logging.getLogger()
+    handlers, level = root.handlers[:], root.level
+    yield
+    root.handlers[:] = handlers
+    root.setLevel(level)
 
 
 @pytest.fixture(autouse=True)

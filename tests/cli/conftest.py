@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -12,16 +11,6 @@ import pytest
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.recovery.backup import encode
 from tests.cli.support_backup import backup
-
-
-@pytest.fixture
-def restore_logging() -> Iterator[None]:
-    """Restore the root logger afterward, because the command runs in the test process and configures logging."""
-    root = logging.getLogger()
-    handlers, level = root.handlers[:], root.level
-    yield
-    root.handlers[:] = handlers
-    root.setLevel(level)
 
 
 @pytest.fixture

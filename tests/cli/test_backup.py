@@ -22,7 +22,7 @@ from tenure.core.limits import LEASE_MAX_MS
 from tests.cli.support_backup import GROUP, MEMBERS, backup, state_with_a_lease
 from tests.cli.support_cli import is_one_line
 
-pytestmark = [pytest.mark.quick, pytest.mark.usefixtures("restore_logging")]
+pytestmark = pytest.mark.quick
 
 
 def test_inspect_prints_backup_summary(saved: Path, capsys: pytest.CaptureFixture[str]) -> None:

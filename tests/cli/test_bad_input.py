@@ -5,7 +5,6 @@ The exit status is 2 for a usage error, 69 if the backend is unreachable, and 1 
 
 from __future__ import annotations
 
-import logging
 import signal
 import socket
 from collections.abc import Iterator
@@ -95,15 +94,11 @@ IDS = [" ".join(arguments)[:60] for arguments, _ in USAGE_ERRORS]
 
 @pytest.fixture
 def restore_process_state() -> Iterator[None]:
-    """Restore logging and signal handlers afterward, because the command runs in the test process."""
-    root = logging.getLogger()
-    handlers, level = root.handlers[:], root.level
+    """Restore the signal handlers afterward, because the command runs in the test process."""
     # An earlier test may have left tenure's SIGTERM handler installed, and the CLI would remove it.
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     signals = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
     yield
-    root.handlers[:] = handlers
-    root.setLevel(level)
     found = {number: signal.getsignal(number) for number in signals}
     for number, handler in signals.items():
         signal.signal(number, handler)

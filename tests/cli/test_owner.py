@@ -17,7 +17,6 @@ from tests.support.unprivileged import NOBODY
 
 pytestmark = [
     pytest.mark.skipif(os.geteuid() != 0, reason="this needs root"),
-    pytest.mark.usefixtures("restore_logging"),
     pytest.mark.shows("T19"),
 ]
 

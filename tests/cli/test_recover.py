@@ -38,8 +38,6 @@ from tests.cli.support_backup import GROUP, MEMBERS
 from tests.cli.support_cli import is_one_line
 from tests.support.nodes import free_ports
 
-pytestmark = pytest.mark.usefixtures("restore_logging")
-
 
 def write_survivor(env: RealEnv, directory: Path) -> None:
     """Write the data directory of a surviving node, with two batches in its log that may not be committed."""

@@ -54,6 +54,8 @@ def test_no_child_starts_once_the_night_is_stopped(
         eventually(lambda: jobs.find("reports", state="done").runs and (tmp_path / "started").exists(), 300)
         reader.run(pause)
         paused_at = time.time()
+        # The pause lets the running children finish. One that did so during the command would make it exit with 1.
+        eventually(lambda: not jobs.find("report", state="running").runs, 60)
         night = jobs.find("reports", state="done").runs[0].id[:10]
         assert reader.start(f"{cancel.replace('2027-01-01', night)} --yes").process.wait() == 0
         record_property("seconds to cancel", time.time() - paused_at)
