@@ -42,7 +42,10 @@ def describe_result(value: object) -> Description:
 
 
 def _nearest_class(names: list[str | None]) -> type | None:
-    """Given the names of a class and its bases, return a class for which ``isinstance`` gives the same answers."""
+    """Given the names of a class and its bases, return a class for which ``isinstance`` gives the same answers.
+
+    That is the class itself, or a base if the class is not imported. Returns None if there is no such class.
+    """
     loaded = []
     for name in names:
         if name is None:
@@ -50,7 +53,7 @@ def _nearest_class(names: list[str | None]) -> type | None:
         try:
             found = find_class(name)
         except NotImportedYet:
-            # Nobody can be asking about this class.
+            # No code can pass this class to ``isinstance`` before it is imported.
             continue
         except LookupError:
             return None
@@ -73,12 +76,13 @@ class MissingResult:
         self._tenure_description = description
         self._tenure_error = (kind, message)
 
+    # ``isinstance`` and ``match`` read this property. mypy objects that it is read-only, unlike ``object.__class__``.
     @property  # type: ignore[misc]
     def __class__(self) -> type:
-        if (found := _nearest_class(self._tenure_description["classes"])) is not None:
-            return found
-        kind, message = self._tenure_error
-        raise kind(message)
+        found = _nearest_class(self._tenure_description["classes"])
+        if found is None:
+            _refuse(self)
+        return found
 
     @staticmethod
     def permanent(step: str, description: Description | None) -> MissingResult:
