@@ -407,6 +407,11 @@ def test_strings_are_not_mistaken_for_members() -> None:
     assert through_storage(value) == value
 
 
+def test_plain_data_is_not_mistaken_for_the_stored_form_of_a_member() -> None:
+    lookalike = pack(Outcome.PAID, "the value", 1000)
+    assert through_storage(lookalike) == lookalike
+
+
 def test_one_base_does_not_answer_for_another(tenure_local: tenure.Coordinator, gateway: Any) -> None:
     gateway.Both = type("Both", (Payment, Order), {"__module__": "gateway"})
     state, seen = retried(tenure_local, gateway.Both("a"), lambda got: isinstance(got, Order), new_worker)
