@@ -20,7 +20,7 @@ from tenure.core.shutdown import Shutdown
 from tenure.runtime.call_loop import Call
 from tenure.runtime.errors import LossReason, UsageError
 from tenure.runtime.io_thread import IoThread
-from tenure.testing._manual_clock import ManualClock, ManualEnv, next_iteration
+from tenure.testing._manual_clock import ManualClock, ManualEnv
 
 # The number of event loop iterations that is enough for a request to reach the in-memory node and be answered.
 ITERATIONS: Final = 50
@@ -224,7 +224,8 @@ class FakeCoordinator(Coordinator):
 
 async def _let_loop_run() -> None:
     for _ in range(ITERATIONS):
-        await next_iteration()
+        # A user's test may have patched the name ``asyncio.sleep``.
+        await asyncio.tasks.sleep(0)
 
 
 async def _start(env: Env) -> tuple[LocalNode, _BlockableConnector]:

@@ -6,9 +6,8 @@ import asyncio
 import heapq
 import itertools
 import threading
-import types
 from collections import deque
-from collections.abc import Callable, Generator
+from collections.abc import Callable
 from datetime import timedelta
 from typing import Final
 from weakref import WeakSet
@@ -26,12 +25,6 @@ ITERATIONS_MAX: Final = 100_000
 QUIET_ITERATIONS: Final = 4
 # Cancelled timers are only purged when the total number of timers exceeds this.
 PURGE_MIN_TIMERS: Final = 100
-
-
-@types.coroutine
-def next_iteration() -> Generator[None, None, None]:
-    """Let the event loop run once. This replaces ``asyncio.sleep(0)``, which a user's test may have patched."""
-    yield
 
 
 class ManualClock:
@@ -192,7 +185,8 @@ class ManualEnv(RealEnv):
             while self._timers and self._timers[0][0] <= now:
                 heapq.heappop(self._timers)[2].fire()
                 quiet = 0
-            await next_iteration()
+            # A user's test may have patched the name ``asyncio.sleep``.
+            await asyncio.tasks.sleep(0)
             # Pending asyncio tasks cannot be counted like callbacks, because they may be waiting for anything. Instead,
             # require a few idle iterations, which gives a runnable task time to schedule a callback.
             quiet = 0 if self._pending else quiet + 1
