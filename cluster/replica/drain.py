@@ -22,7 +22,7 @@ from tenure.cluster.client.link.connector import Connector
 from tenure.cluster.client.link.direct import LINK_ERRORS, DirectLink, replica_status
 from tenure.cluster.config import NodeConfig
 from tenure.cluster.group.policy import SHRINK_AFTER_S
-from tenure.cluster.platform.ports import Env, Hello
+from tenure.cluster.platform.ports import ChangeOutcome, Env, Hello
 from tenure.cluster.platform.wakeup import sleep
 from tenure.cluster.protocol.codes import CLOSING_NODE_PREFIX, Op
 from tenure.cluster.replica.node import Node
@@ -42,6 +42,8 @@ RETRY_S: Final = 0.2
 RESPONSE_TIMEOUT_S: Final = 2.0
 # This is also the delay before the first notification, so that a rolling restart does not pause the workers.
 NOTIFY_EVERY_S: Final = 0.25
+# If a node stops for one of these reasons, the group goes on working without it.
+GROUP_GOES_ON: Final = ("quorum_remains", "has_successor", "standalone")
 
 
 def check_drain_timeout(config: NodeConfig, drain_s: float) -> None:
@@ -69,6 +71,7 @@ class NodeDrain:
         self._timeout_s = timeout_s
         self._closing_since = 0.0
         self._waiting_since: float | None = None
+        self._transfer_outcomes: list[ChangeOutcome] | None = None
         self.departure = Departure.STAYING
 
     @property
@@ -86,6 +89,8 @@ class NodeDrain:
 
     def is_over(self, node: Node, reason: str) -> bool:
         """Return whether the node may stop, because there is a reason or because the time is up."""
+        if reason in GROUP_GOES_ON and self._timeout_s and not self._has_handed_over(node):
+            reason = ""
         if self._waiting_since is None:
             if reason or not self._timeout_s:
                 return True
@@ -100,6 +105,20 @@ class NodeDrain:
                 node.address, self._timeout_s, ",".join(_working_peers(node)) or "-", node.server.table.lease_count,
             )  # fmt: skip
         return bool(reason) or waited_s >= self._timeout_s
+
+    def _has_handed_over(self, node: Node) -> bool:
+        """Transfer the Raft leadership once, and return whether there is nothing left to wait for. Poll this.
+
+        If the leader just stopped, all requests would wait for the election timeout.
+        """
+        voters = node.voters()
+        has_majority = sum(voters.values()) > len(voters) // 2
+        if not (node.raft.is_leader and has_majority):
+            return True
+        if self._transfer_outcomes is None:
+            self._transfer_outcomes = []
+            node.raft.transfer_leadership(None, self._transfer_outcomes.append)
+        return bool(self._transfer_outcomes)
 
 
 class RemainingWork:

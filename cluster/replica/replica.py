@@ -589,6 +589,12 @@ class Replica(NodeOwner):
         self.processes.publish(drained=self.is_closing)
         return True
 
+    def standalone_may_stop(self) -> bool:
+        """Like ``is_drained``, for a node without work of its own. In a static group, that waits for nobody's work."""
+        if self.directory.is_managed or self.failure is not None or self.node is None:
+            return self.is_drained()
+        return self._drain.is_over(self.node, "standalone")
+
     def _reason_to_stop(self, node: Node) -> str:
         """Return why the node may stop now, or an empty string."""
         if not self.meta.voters:

@@ -25,8 +25,8 @@ async def _announce(replica: Replica, ready: Callable[[], None]) -> None:
 async def run_node(config: NodeConfig, drain_s: float, stops: asyncio.Queue[None], ready: Callable[[], None]) -> None:
     """Run a standalone node on the current event loop. ``ready`` is called once the replica is ready.
 
-    An item in ``stops`` stops the node. In a managed group it first drains for at most ``drain_s`` seconds, or until a
-    second item arrives.
+    An item in ``stops`` stops the node. It first hands over its Raft leadership, and in a managed group its vote. That
+    takes at most ``drain_s`` seconds, and a second item cuts it short.
 
     Raises:
         UsageError, CoordinationError: the node could not start, or had to stop.
@@ -39,7 +39,7 @@ async def run_node(config: NodeConfig, drain_s: float, stops: asyncio.Queue[None
     replica.spawn(_announce(replica, ready), "tenure-announce")
     try:
         await stops.get()
-        while replica.directory.is_managed and stops.empty() and not replica.is_drained():
+        while stops.empty() and not replica.standalone_may_stop():
             await sleep(env, POLL_S)
     finally:
         replica.close()

@@ -1,0 +1,59 @@
+"""A Raft leader that is stopped in an orderly way hands over first, so nobody waits for the election timeout."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+import tenure
+from tests.cluster.faults.support_group import make_leader
+from tests.cluster.group.support import WITHIN_S
+from tests.support import eventually
+from tests.support.nodes import NodeGroup, free_ports
+
+pytestmark = pytest.mark.shows("U9")
+
+
+def has_handed_over(log: str, address: str) -> bool:
+    """Return whether the node's last term as the leader ended while it was still running."""
+    last_term = log.rpartition(f"raft.lead node={address} ")[2]
+    return f"raft.transfer_started node={address} " in last_term and f"raft.step_down node={address} " in last_term
+
+
+def test_standalone_node_hands_over_at_sigterm(tmp_path: Path) -> None:
+    with NodeGroup(tmp_path, options=("--log-level", "info")) as group:
+        leader = group.nodes[0]
+        make_leader(group.endpoints, leader.address)
+        assert leader.stop() == 0
+        assert has_handed_over(leader.log(), leader.address)
+
+
+@pytest.mark.parametrize("kind", ["static", "managed"])
+@pytest.mark.parametrize("has_sibling", [False, True], ids=["replica stops", "worker is replaced"])
+def test_embedded_node_hands_over_at_close(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, kind: str, has_sibling: bool
+) -> None:
+    caplog.set_level("INFO", "tenure")
+    addresses = [f"127.0.0.1:{port}" for port in free_ports(3)]
+    opened: list[tenure.Coordinator] = []
+
+    def join(address: str) -> None:
+        peers, discover = (addresses, None) if kind == "static" else (None, addresses)
+        data_dir = str(tmp_path / address)
+        opened.append(tenure.join(address, peers, discover=discover, data_dir=data_dir, ready_timeout=0))
+
+    try:
+        for address in addresses:
+            join(address)
+        eventually(lambda: all(each.ready() for each in opened), WITHIN_S)
+        if has_sibling:
+            join(addresses[0])
+        make_leader(",".join(addresses), addresses[0])
+        eventually(lambda: sum(each.voter and each.connected for each in opened[0].members.list()) == 3, WITHIN_S)
+        opened[0].close()
+        assert has_handed_over(caplog.text, addresses[0])
+        assert opened[1].acquire("work", timeout=WITHIN_S) is not None
+    finally:
+        for coordinator in opened:
+            coordinator.close(limit=0)
