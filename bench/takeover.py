@@ -13,7 +13,6 @@ import sys
 import tempfile
 import time
 from contextlib import ExitStack
-from pathlib import Path
 
 import tenure
 from bench.report import ROOT, argument_parser, columns, print_line, surroundings
@@ -82,7 +81,11 @@ def main() -> None:
         parser.error(f"--kills must be at least 1, got {options.kills}")
     about = surroundings()
     rows: list[list[str]] = []
-    with tempfile.TemporaryDirectory() as home, NodeGroup(Path(home)) as group, DurablePostgres().running() as server:
+    with (
+        tempfile.TemporaryDirectory() as home,
+        NodeGroup(home, options=()) as group,
+        DurablePostgres().running() as server,
+    ):
         for kind, address in (("latch", group.endpoints), ("job", server.new_database())):
             command = [sys.executable, "-m", "bench.takeover", "--replica", kind, address]
             times = []

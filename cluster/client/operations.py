@@ -17,6 +17,7 @@ from tenure.cluster.protocol.limits import LEASES_PAGE_MAX, VOTER_COUNTS
 from tenure.cluster.protocol.maps import from_map
 from tenure.cluster.protocol.status import NodeStatus
 from tenure.core.backend import Page
+from tenure.core.limits import ELECTION_TIMEOUT_S
 from tenure.core.values import LeaderGroupState, LeaseInfo
 from tenure.runtime.address import Address
 from tenure.runtime.errors import UsageError, closing_error
@@ -130,7 +131,8 @@ STATUS: Final = Operation("status", (int(Op.STATUS),), lambda reply: cluster_sta
 READY: Final = Operation("ready", STATUS.frame, _grants_leases, anywhere=True)
 # A replica asks the leader, because its own node may be a spare, or may not be running.
 LEADER_READY: Final = replace(READY, anywhere=False, request=_FalseWithoutReply)
-ELECTION_WAIT_S: Final = 3.0
+# This allows for a second round after a split vote.
+ELECTION_WAIT_S: Final = 4 * ELECTION_TIMEOUT_S
 RECORDS_USED: Final = Operation("records_used", STATUS.frame, _records_used)
 MEMBERS: Final = Operation("members", (int(Op.REPLICAS),), lambda reply: member_infos(_status(reply)))
 LEADER_STATUS: Final = Operation("status", MEMBERS.frame, _status)

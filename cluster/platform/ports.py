@@ -197,13 +197,14 @@ class Welcome:
     """The last handshake message, which a node sends to a client that it accepts.
 
     ``epoch`` identifies the node's current period as Raft leader, and is 0 on other nodes. ``leader`` is the leader's
-    address, or empty if it is unknown.
+    address, or empty if it is unknown. ``election_timeout_s`` comes from the node's hello, and is 0 if that has none.
     """
 
     node_id: str
     cluster_id: bytes
     epoch: int
     leader: str
+    election_timeout_s: float = 0.0
 
 
 class Connection(Protocol):

@@ -38,7 +38,8 @@ INPUT_BUFFER_MAX_BYTES: Final = 16 << 20
 PEER_FRAME_MAX_BYTES: Final = 8 << 20
 # Large enough to list the maximum number of members twice, with maximum-length addresses.
 HANDSHAKE_MAX_BYTES: Final = 12 << 10
-HANDSHAKE_TIMEOUT_S: Final = 5.0
+# A TLS handshake needs the GIL dozens of times, which takes seconds beside the busy threads of a small container.
+HANDSHAKE_TIMEOUT_S: Final = 10.0
 # The limit on data received during the TLS handshake, which consists mostly of certificate chains.
 TLS_HANDSHAKE_MAX_BYTES: Final = 32 << 10
 # The limit on TLS records before the other side has authenticated. An honest one needs about ten.
@@ -95,7 +96,5 @@ VOTER_COUNTS: Final = (3, 5, 7)
 # How many earlier cluster ids a recovered group remembers.
 PREDECESSORS_MAX: Final = 32
 
-# Raft timing, in seconds.
-ELECTION_TIMEOUT_MIN_S: Final = 0.3
-ELECTION_TIMEOUT_MAX_S: Final = 0.6
-HEARTBEAT_S: Final = 0.075
+# The Raft group has had no leader for longer than any ordinary election takes, so clients and nodes log a warning.
+LEADERLESS_S: Final = 12.0

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from tenure.cluster.protocol.limits import ELECTION_TIMEOUT_MAX_S, ELECTION_TIMEOUT_MIN_S, HEARTBEAT_S
+from tenure.core.limits import ELECTION_TIMEOUT_S
 from tenure.runtime.errors import UsageError
 
 ENTRY_MAX_BYTES: Final = 4 << 20
@@ -30,6 +30,12 @@ SNAPSHOT_MAX_BYTES: Final = 4 << 30
 APPLY_SLICE_BYTES: Final = 1 << 20
 """Yield to the event loop after applying this many bytes, because a restart can commit the whole log in one step."""
 
+HEARTBEATS_PER_TIMEOUT: Final = 4
+"""The leader sends this many heartbeats per election timeout, so that a late one does not cause an election."""
+
+HEARTBEAT_MAX_S: Final = 0.25
+"""The responses also tell the leader which members are healthy, which must not take longer with a long timeout."""
+
 COMPACT_BYTES: Final = 64 << 20
 TAIL_BYTES: Final = 16 << 20
 
@@ -42,9 +48,8 @@ class RaftConfig:
         node_id: this node's advertised address.
         peers: the advertised addresses of the other members.
         single: whether this is a single-node Raft group. Must be set if there are no peers.
-        election_min_s, election_max_s: the range from which the random election timeout is drawn. A follower starts an
-            election if it receives nothing from the leader for that long.
-        heartbeat_s: the maximum interval between two messages from the leader to a follower.
+        election_min_s: the configured election timeout. A follower starts an election if it receives nothing from the
+            leader for a random time between this and ``election_max_s``.
         compact_bytes: the log is compacted after it has grown by this many bytes.
         tail_bytes: how much of the log to keep after compaction, for followers that are slightly behind.
         ephemeral: keep nothing on disk, so that the node starts without data every time.
@@ -54,9 +59,7 @@ class RaftConfig:
     node_id: str
     peers: tuple[str, ...] = ()
     single: bool = False
-    election_min_s: float = ELECTION_TIMEOUT_MIN_S
-    election_max_s: float = ELECTION_TIMEOUT_MAX_S
-    heartbeat_s: float = HEARTBEAT_S
+    election_min_s: float = ELECTION_TIMEOUT_S
     compact_bytes: int = COMPACT_BYTES
     tail_bytes: int = TAIL_BYTES
     ephemeral: bool = False
@@ -78,18 +81,21 @@ class RaftConfig:
                 f"the peers of Raft node {self.node_id} contain a duplicate or the node itself: {list(self.peers)}",
                 "list each of the other members exactly once",
             )
-        if not 0 < self.heartbeat_s * 3 < self.election_min_s < self.election_max_s:
-            raise UsageError(
-                f"invalid election timeout of {self.election_min_s:g} to {self.election_max_s:g} s "
-                f"for a heartbeat interval of {self.heartbeat_s:g} s",
-                "the minimum timeout must be longer than three heartbeat intervals and shorter than the maximum",
-            )
         if not 0 <= self.tail_bytes < self.compact_bytes:
             raise UsageError(
                 f"tail_bytes must be at least 0 and smaller than compact_bytes ({self.compact_bytes}), "
                 f"got {self.tail_bytes}",
                 "",
             )
+
+    @property
+    def election_max_s(self) -> float:
+        return 2 * self.election_min_s
+
+    @property
+    def heartbeat_s(self) -> float:
+        """The maximum interval between two messages from the leader to a follower."""
+        return min(HEARTBEAT_MAX_S, self.election_min_s / HEARTBEATS_PER_TIMEOUT)
 
     @property
     def members(self) -> tuple[str, ...]:

@@ -23,7 +23,7 @@ Settled = Callable[[ChangeOutcome], None]
 DONE: Final = ChangeOutcome("done")
 UNSURE: Final = ChangeOutcome("unsure")
 
-DISK_STALL_TIMEOUTS: Final = 20
+DISK_STALL_TIMEOUTS: Final = 6
 """How long a leader with a stalled disk waits before it may transfer leadership, in maximum election timeouts.
 
 The node must have been the leader, and its successor must have been connected, for this long (12 s by default).
@@ -90,7 +90,8 @@ class LeaderTransfer(LeaderTransferFields):
         eligible = [peer for peer in self._members.voters if peer.connected and peer.voter and to in (None, peer.id)]
         if not eligible:
             return False
-        target = max(eligible, key=lambda peer: peer.match)
+        # In an idle group, a member that has frozen is as up to date as the others.
+        target = max(eligible, key=lambda peer: (peer.match, peer.answered))
         self._target = target
         self._asked = False
         self._settled = settled

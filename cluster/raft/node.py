@@ -9,7 +9,7 @@ from typing import Any, Final
 from tenure.cluster._peer import FastPath
 from tenure.cluster.platform.compiled import uses_fast_path
 from tenure.cluster.platform.ports import Env, Hello, PeerNetwork, StateMachine
-from tenure.cluster.protocol.limits import FORMAT_LEVEL
+from tenure.cluster.protocol.limits import FORMAT_LEVEL, LEADERLESS_S
 from tenure.cluster.protocol.status import MemberStatus, NodeStatus
 from tenure.cluster.raft import messages as m
 from tenure.cluster.raft import snapshots
@@ -39,8 +39,6 @@ TIMER_LATE_S: Final = 0.02
 LATE_ROUNDS_MAX: Final = 4
 SEAL_S: Final = 1.0
 """Minimum interval between two seal records. The journal writes these to mark the preceding entries as durable."""
-NO_LEADER_WARNING_TIMEOUTS: Final = 20
-"""After this many maximum election timeouts without a leader (12 s by default), the node logs the likely cause."""
 
 
 class RaftNode:
@@ -374,10 +372,7 @@ class RaftNode:
 
     def _report_missing_leader(self, now: float) -> None:
         """Log why no leader can be elected, once per leaderless period."""
-        if (
-            now - self._leader_seen_at > NO_LEADER_WARNING_TIMEOUTS * self._runtime.config.election_max_s
-            and self._reported_since != self._leader_seen_at
-        ):
+        if now - self._leader_seen_at > LEADERLESS_S and self._reported_since != self._leader_seen_at:
             self._reported_since = self._leader_seen_at
             missing = self._membership.explain_missing_leader()
             logger.warning("raft.no_leader node=%s for_s=%d %s", self.node_id, now - self._leader_seen_at, missing)

@@ -25,6 +25,8 @@ OFFER_SOON_S: Final = 0.05
 """The pause between two offers of a closing replica, or of a member while the members are changing."""
 APPLY_TIMEOUT_S: Final = DIAL_TIMEOUT_S + RESPONSE_TIMEOUT_S
 """The leader calls a starting replica back before it replies, and that call may have to time out first."""
+REPLY_S: Final = 1.0
+"""How long a leader may take to reply to an offer, in addition to any pause that it survives as the leader."""
 IDLE_S: Final = 5.0
 VIEW_EXPIRY_S: Final = 2.5
 """How long the leader's last reply counts as current."""
@@ -50,10 +52,12 @@ class LeaderContact:
         refusal: why the leader refused the latest offer, if it did.
     """
 
-    def __init__(self, env: Env, connector: Connector, owner: Offerer) -> None:
+    def __init__(self, env: Env, connector: Connector, owner: Offerer, election_timeout_s: float) -> None:
         self._env = env
         self._connector = connector
         self._owner = owner
+        # Giving up on a leader before another can have been elected would only cost both sides a new handshake.
+        self._reply_timeout_s = REPLY_S + 2 * election_timeout_s
         self._offer_due = Wakeup(env)
         self._suggested = ""
         self._replied_at = -inf
@@ -68,8 +72,8 @@ class LeaderContact:
 
     @property
     def is_recent(self) -> bool:
-        """Whether the leader has replied recently, even if an election has begun since."""
-        return self.last_view is not None and self._env.clock() - self._replied_at < VIEW_EXPIRY_S
+        """Whether the leader has replied so recently that its silence may be that of an ordinary election."""
+        return self.last_view is not None and self._env.clock() - self._replied_at < 2 * OFFER_S + self._reply_timeout_s
 
     def offer_soon(self) -> None:
         self._offer_due.wake()
@@ -156,7 +160,7 @@ class LeaderContact:
 
     async def _send(self, link: DirectLink, offer: Offer) -> GroupView | None:
         """Return the leader's reply, or None if there is none."""
-        timeout_s = APPLY_TIMEOUT_S if offer.starting else RESPONSE_TIMEOUT_S
+        timeout_s = max(self._reply_timeout_s, APPLY_TIMEOUT_S if offer.starting else 0.0)
         try:
             status, *fields = await link.call(timeout_s, Op.OFFER, pack(to_map(offer)))
             self.refusal = None

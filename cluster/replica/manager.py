@@ -13,6 +13,7 @@ from functools import partial
 from math import inf
 from typing import Any, Final
 
+from tenure.cluster.client.rows import SILENT_ELECTION_TIMEOUTS
 from tenure.cluster.config import NodeConfig
 from tenure.cluster.group import policy
 from tenure.cluster.group.messages import GroupView, Offer
@@ -100,7 +101,7 @@ class Manager:
         self._server = node.server
         self._raft = node.raft
         self._replace_after_s = config.replace_after_s
-        self._silence_s = 2 * config.election_max_s
+        self._silence_s = SILENT_ELECTION_TIMEOUTS * config.election_timeout_s
         self.term = node.raft.term
         self._began = env.clock()
         self._offers: dict[str, _Offered] = {}

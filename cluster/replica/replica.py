@@ -92,7 +92,7 @@ class Replica(NodeOwner):
 
         self._connector = ReplicaConnector(self)
         self._finder = ReplicaFinder(env, config, self._connector, self.tls)
-        self._contact = LeaderContact(env, self._connector, self)
+        self._contact = LeaderContact(env, self._connector, self, config.election_timeout_s)
         self._survivor = Survivor(env, config, self.directory, self)
         self._drain = NodeDrain(env, drain_s)
         self._static = StaticGroup(env, self.directory, self._connector)

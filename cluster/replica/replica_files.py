@@ -90,7 +90,7 @@ def _settings(config: NodeConfig) -> dict[str, str]:
     settings = {
         "listen": config.listen, "advertise": config.address, "peers": sorted(config.peers), "single": config.single,
         "discover": discover, "voters": config.voters, "replace_after": config.replace_after_s, "zone": config.zone,
-        "durability": config.durability, "election": config.election_min_s,
+        "durability": config.durability, "election_timeout": config.election_timeout_s,
         # Two containers with one volume are two replicas, although their settings are the same.
         "network namespace": machine.network_namespace(),
     }  # fmt: skip

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
-from tenure.core.limits import DRAIN_TIMEOUT_S
+from tenure.core.limits import DRAIN_TIMEOUT_S, ELECTION_TIMEOUT_MAX_S, ELECTION_TIMEOUT_MIN_S, ELECTION_TIMEOUT_S
 from tenure.runtime import logs
 from tenure.runtime.address import REDIS_SOCKET_HINT, Address
 from tenure.runtime.errors import UsageError
@@ -255,8 +255,8 @@ NODE: tuple[Option, ...] = (
     Option(
         "--election-timeout",
         "seconds without a Raft leader before this node starts an election; randomized up to twice this value",
-        seconds(0.05, 60),
-        0.3,
+        seconds(ELECTION_TIMEOUT_MIN_S, ELECTION_TIMEOUT_MAX_S),
+        ELECTION_TIMEOUT_S,
         metavar="S",
     ),
     Option(
@@ -459,19 +459,6 @@ def tls_of(files: Mapping[str, Any]) -> Tls | None:
     return Tls(*files.values())
 
 
-def _election(environ: Variables) -> str:
-    from tenure.cluster.config import ELECTIONS
-
-    timeout_s = SETTINGS["ELECTION_TIMEOUT"].value_in(environ)
-    names = {shortest_s: name for name, (shortest_s, _, _) in ELECTIONS.items()}
-    if timeout_s not in names:
-        choices = ", ".join(f"{each:g}" for each in names)
-        raise UsageError(
-            f"an embedded node cannot have an election timeout of {timeout_s:g} s", f"choose from {choices}"
-        )
-    return names[timeout_s]
-
-
 def argument(name: str, given: Mapping[str, Any], environ: Variables) -> Any:
     """Return an argument as it was given, or else from its variable, or else its default."""
     if given.get(name) is not None:
@@ -481,8 +468,6 @@ def argument(name: str, given: Mapping[str, Any], environ: Variables) -> Any:
             return SECRET_FILE.value_in(environ)
         case "tls":
             return tls_of({option.variable: option.value_in(environ) for option in TLS})
-        case "election":
-            return _election(environ)
     value = SETTINGS[name.upper()].value_in(environ)
     return str(value) if isinstance(value, Address) else value
 

@@ -85,9 +85,7 @@ def main(target: str, *files: str) -> None:
         with contextlib.ExitStack() as stack:
             for name in target.split(","):
                 listen = name.replace("localhost", "127.0.0.1")
-                coordinator = asyncio.run(
-                    tenure.aio.join(listen, discover=target, election="region", **access)
-                ).blocking
+                coordinator = asyncio.run(tenure.aio.join(listen, discover=target, **access)).blocking
                 stack.callback(coordinator.close, limit=0)
             use(coordinator)
             asyncio.run(connect_from_asyncio(target, access))

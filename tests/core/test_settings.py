@@ -8,6 +8,7 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -63,14 +64,31 @@ def test_each_argument_of_join_comes_from_its_variable() -> None:
         "listen": "0.0.0.0:7101", "discover": "shop:7101", "voters": 5, "replace_after": 7, "zone": "west",
         "cluster_id": "ab" * 16, "node_process": True, "data_dir": "node", "durability": "process", "node_id": "one",
         "insecure": True, "advertise": "one.shop:7101", "metrics": ADDRESS, "metrics_names": "a", "drain_timeout": 9,
+        "election_timeout": 2.5,
     }  # fmt: skip
-    others = {"secret": "5e" * 16, "tls": Tls("cert", "key", "ca"), "election": "region"}
+    others = {"secret": "5e" * 16, "tls": Tls("cert", "key", "ca")}
     untested = inspect.signature(tenure.join).parameters.keys() - {*same, *others}
     assert untested == {"peers", "single", "ephemeral", "ready_timeout"}
     expected = node_of(**same, **others)
     Path("secret").write_text("5e" * 16)
-    export(**same, secret_file="secret", tls_cert="cert", tls_key="key", tls_ca="ca", election_timeout=1)
+    export(**same, secret_file="secret", tls_cert="cert", tls_key="key", tls_ca="ca")
     assert node_of() == node_of(listen=same["listen"]) == expected
+
+
+@pytest.mark.quick
+@pytest.mark.shows("U9")
+def test_election_timeout_has_one_range_and_defaults_to_a_second() -> None:
+    export(listen=ADDRESS, single=1)
+    assert node_of()[0].election_timeout_s == 1
+    for seconds in (0.05, 60):
+        export(election_timeout=seconds)
+        assert node_of() == node_of(election_timeout=timedelta(seconds=seconds))
+        assert node_of()[0].election_timeout_s == seconds
+    for seconds in (0.049, 60.1):
+        export(election_timeout=seconds)
+        for given in ({}, {"election_timeout": seconds}):
+            with pytest.raises(tenure.UsageError, match=r"0\.05 (to|and) 60 seconds"):
+                node_of(**given)
 
 
 @pytest.mark.quick

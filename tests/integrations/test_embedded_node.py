@@ -161,7 +161,7 @@ def test_command_under_a_lock_reads_the_same_settings(project: Path, tenure_grou
         ({"LISTEN": "0.0.0.0:7101", "DISCOVER": "shop:7101"}, "secret"),
         ({"LISTEN": "127.0.0.1:7101", "DISCOVER": "shop:7101", "VOTERS": 4}, "3 or 5 or 7"),
         ({"LISTEN": "127.0.0.1:7101", "SINGLE": True, "REPLACE_AFTER": timedelta(0)}, "between 1 and"),
-        ({"LISTEN": "127.0.0.1:7101", "SINGLE": True, "ELECTION_TIMEOUT": 2}, "choose from 0.15, 0.3, 1"),
+        ({"LISTEN": "127.0.0.1:7101", "SINGLE": True, "ELECTION_TIMEOUT": 61}, "between 0.05 and 60"),
     ],
 )
 def test_invalid_node_settings_are_found_without_starting_a_node(settings: dict[str, object], message: str) -> None:

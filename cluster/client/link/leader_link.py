@@ -19,7 +19,7 @@ from tenure.cluster.client.replies import FailureInfo
 from tenure.cluster.net.discovery import Discovery
 from tenure.cluster.platform.ports import Connection, Env, Hello, Welcome
 from tenure.cluster.protocol.codes import Op, Push, Status
-from tenure.cluster.protocol.limits import MEMBERS_MAX
+from tenure.cluster.protocol.limits import LEADERLESS_S, MEMBERS_MAX
 from tenure.runtime import logs
 from tenure.runtime.env import Timer
 from tenure.runtime.errors import CoordinationError
@@ -29,17 +29,16 @@ logger = logs.Logger(__name__)
 # The Raft leader skips a waiting client after WAITER_SILENCE_MAX_S without a message, so ping well within that time.
 PING_EVERY_S: Final = 0.9
 TICKS_PER_PING: Final = 3
-# The client starts to look for another leader when a reply is overdue by this many seconds or by this many round trips,
-# whichever is longer.
+# The client starts to look for another leader when a reply is overdue by this many seconds, round trips or election
+# timeouts, whichever is longest. An earlier search cannot find one, and its handshakes slow a busy group down further.
 REPLY_OVERDUE_S: Final = 0.25
 REPLY_OVERDUE_ROUND_TRIPS: Final = 3
+REPLY_OVERDUE_ELECTION_TIMEOUTS: Final = 0.75
 RESPONSE_TIMEOUT_S: Final = 3.0
 TIMER_LATE_S: Final = 0.5
 RECONNECT_JITTER_S: Final = 0.05
 ADOPT_AFTER_S: Final = 5.0
 DISCOVER_AGAIN_S: Final = 0.5
-# Log a warning after this long without a leader. No normal election takes that long.
-LEADERLESS_S: Final = 12.0
 # A no-op that checks whether a node is the leader. It cancels an acquisition that does not exist.
 _PROBE: Final = (int(Op.CANCEL), bytes(16))
 
@@ -97,6 +96,7 @@ class LeaderLink:
         # The last time at which the connection was healthy: a message had arrived, or none was expected.
         self._healthy_at = 0.0
         self._silent = False
+        self._election_timeout_s = 0.0
         # The last time at which a leader was known or not needed, and whether its absence has been logged.
         self._led_at = 0.0
         self._leaderless = False
@@ -359,6 +359,7 @@ class LeaderLink:
                 return
         self._drop("another node is used")
         self._healthy_at = now
+        self._election_timeout_s = welcome.election_timeout_s
         self.connection = NodeConnection(self._env, stream, welcome, address, self)
         if leading:
             self._lead(welcome.epoch)
@@ -459,9 +460,14 @@ class LeaderLink:
             self.want()
             return
         silent_s = now - self._healthy_at
+        overdue_s = max(
+            REPLY_OVERDUE_S,
+            REPLY_OVERDUE_ROUND_TRIPS * connection.round_trip_s,
+            REPLY_OVERDUE_ELECTION_TIMEOUTS * self._election_timeout_s,
+        )
         if silent_s > RESPONSE_TIMEOUT_S:
             self.connection_closed(connection, f"no response for {RESPONSE_TIMEOUT_S:g} s")
-        elif not self._silent and silent_s > max(REPLY_OVERDUE_S, REPLY_OVERDUE_ROUND_TRIPS * connection.round_trip_s):
+        elif not self._silent and silent_s > overdue_s:
             self._silent = True
             self._search.begin(now, connection.address)
             self._search_now()

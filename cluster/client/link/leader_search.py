@@ -8,13 +8,15 @@ from dataclasses import dataclass
 from typing import Final
 
 from tenure.cluster.client.replies import FailureInfo
+from tenure.core.limits import ELECTION_TIMEOUT_S
 from tenure.runtime.errors import CoordinationError
 
 # If a connection attempt takes longer than this, the next one starts in parallel. Later ones wait longer,
 # because the cause may be that the nodes are overloaded with handshakes.
 HEDGE_S: Final = 0.15
-# How long the client waits for a connected follower to announce the new leader before it tries other nodes.
-ANNOUNCEMENT_WAIT_S: Final = 1.0
+# How long the client waits for a connected follower to announce the new leader before it tries other nodes. After
+# the leader has died, the election ends a little later than one election timeout.
+ANNOUNCEMENT_WAIT_S: Final = 1.5 * ELECTION_TIMEOUT_S
 PAUSE_MIN_S: Final = 0.2
 PAUSE_MAX_S: Final = 5.0
 # The maximum backoff is this fraction of the outage's duration so far.

@@ -133,10 +133,12 @@ def wait_s(value: object) -> float:
     return duration_ms(value, "wait_time", 0, WAIT_MAX_MS) / 1000
 
 
-def timeout_s(value: object, field: str = "timeout", *, least: float = TIMEOUT_MIN_S) -> float:
+def timeout_s(
+    value: object, field: str = "timeout", *, least: float = TIMEOUT_MIN_S, most: float = TIMEOUT_MAX_S
+) -> float:
     seconds = to_seconds(value, field)
-    if not least <= seconds <= TIMEOUT_MAX_S:
-        raise UsageError(f"{field}={seconds:g} s is out of range", f"pass {least:g} to {TIMEOUT_MAX_S:g} seconds")
+    if not least <= seconds <= most:
+        raise UsageError(f"{field}={seconds:g} s is out of range", f"pass {least:g} to {most:g} seconds")
     return seconds
 
 

@@ -65,3 +65,8 @@ def is_listed(name: str, prefix: bytes = b"") -> bool:
 
 # By default, a closing replica keeps its node running for at most this long.
 DRAIN_TIMEOUT_S: Final = 20.0
+# How long a Raft node waits for an unresponsive leader. The default is that of etcd and hashicorp/raft, and lets the
+# leader's process pause for a garbage collection or for its CPU limit.
+ELECTION_TIMEOUT_S: Final = 1.0
+ELECTION_TIMEOUT_MIN_S: Final = 0.05
+ELECTION_TIMEOUT_MAX_S: Final = 60.0

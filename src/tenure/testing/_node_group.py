@@ -12,6 +12,7 @@ from tenure.testing._eventually import eventually
 from tenure.testing._node_process import NodeProcess
 
 READY_WITHIN_S: Final = 20.0
+FAST_OPTIONS: Final = ("--durability", "process", "--election-timeout", "0.3")
 
 Group = TypeVar("Group", bound="NodeGroup")
 
@@ -25,7 +26,8 @@ class NodeGroup:
     Args:
         directory: an existing directory for data and logs, such as ``tmp_path``.
         size: the number of nodes, at least 1.
-        options: extra command-line arguments for each ``tenure node``.
+        options: extra command-line arguments for each ``tenure node``. The default ones make tests faster: the nodes
+            do not wait for the disk, and have an election timeout of 0.3 seconds.
         access: the ``secret`` and ``tls`` arguments that ``tenure.connect`` needs for this group.
 
     Raises:
@@ -33,13 +35,13 @@ class NodeGroup:
     """
 
     def __init__(
-        self, directory: str | Path, size: int = 3, options: Sequence[str] = ("--durability", "process"), **access: Any
+        self, directory: str | Path, size: int = 3, options: Sequence[str] = FAST_OPTIONS, **access: Any
     ) -> None:
         if type(size) is not int or size < 1:
             raise UsageError(f"size must be a positive integer, got {size!r}", "pass 1, 3 or 5")
         if isinstance(options, str):
             raise UsageError(
-                "options must be a list of arguments, got a string", 'pass a list such as ["--election-timeout", "1"]'
+                "options must be a list of arguments, got a string", 'pass a list such as ["--election-timeout", "2"]'
             )
         if not Path(directory).is_dir():
             raise UsageError(f"directory {str(directory)!r} does not exist", "pass an existing one, such as tmp_path")

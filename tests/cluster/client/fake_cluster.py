@@ -187,6 +187,7 @@ class FakeCluster:
     addresses: tuple[str, ...] = ("n1:1", "n2:1", "n3:1")
     delay_s: float = 0.001
     dial_s: float = 0.001
+    election_timeout_s: float = 0.3
     cluster_id: bytes = b"c" * 16
     leader: str = ""
     epoch: int = 0
@@ -287,8 +288,8 @@ class FakeCluster:
         for old in [old for old in self.conns if old.address == address and old.hello.incarnation == hello.incarnation]:
             old.sever()
         self.conns.append(conn)
-        leading = address == self.leader
-        return conn.client, Welcome(address, self.cluster_id, self.epoch if leading else 0, self.leader)
+        epoch = self.epoch if address == self.leader else 0
+        return conn.client, Welcome(address, self.cluster_id, epoch, self.leader, self.election_timeout_s)
 
     def stamp(self) -> int:
         return int((self.env.clock() - self._started) * 1000)

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from tenure.cluster.client.link.leader_search import ANNOUNCEMENT_WAIT_S
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.runtime.errors import AuthenticationError, Indeterminate, Unavailable
 from tests.cluster.client.fake_cluster import Fate
@@ -101,6 +102,23 @@ def test_client_stays_connected_to_slow_leader() -> None:
     simulate(scenario)
 
 
+@pytest.mark.shows("U9")
+@pytest.mark.parametrize(("silent_s", "searches"), [(0.7, False), (1.5, True)])
+def test_client_looks_for_no_other_leader_before_one_can_have_been_elected(silent_s: float, searches: bool) -> None:
+    async def scenario(world: World) -> None:
+        world.cluster.election_timeout_s = 1.0
+        await world.aio.state("job")
+        world.cluster.dialled.clear()
+        world.cluster.silent.add("n1:1")
+        world.env.call_later(silent_s, world.cluster.silent.clear)
+        asking = asyncio.ensure_future(world.aio.state("job"))
+        await world.advance(silent_s)
+        assert bool(world.cluster.dialled) == searches
+        await outcome_of(asking)
+
+    simulate(scenario)
+
+
 def test_client_drops_unresponsive_leader_without_successor() -> None:
     async def scenario(world: World) -> None:
         await world.aio.state("job")
@@ -168,7 +186,7 @@ def test_errors_name_unreachable_nodes_with_their_reasons() -> None:
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize(
     ("answer", "within_s"),
-    [([int(Status.CLOSING)], 0.3), ([int(Status.NOT_LEADER), "", 0], 1.3)],
+    [([int(Status.CLOSING)], 0.3), ([int(Status.NOT_LEADER), "", 0], ANNOUNCEMENT_WAIT_S + 0.3)],
     ids=["leader shuts down", "next leader unknown"],
 )
 def test_backoff_is_reset_for_each_leader_change(answer: list[Any], within_s: float, seed: int) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -106,6 +107,11 @@ def follows(node: NodeProcess) -> bool:
     """Return whether the node is in contact with a Raft leader, or is a leader in contact with a majority."""
     status = own_status(node)
     return status is not None and status.has_quorum
+
+
+def hold_the_gil(seconds: float) -> None:
+    # Unlike CDLL, PyDLL does not release the GIL during calls.
+    ctypes.PyDLL(None).usleep(ctypes.c_uint(round(seconds * 1e6)))
 
 
 def make_leader(endpoints: str, address: str) -> int:

@@ -2,23 +2,17 @@
 
 from __future__ import annotations
 
-import ctypes
 import logging
 from pathlib import Path
 
 import pytest
 
 import tenure
-from tests.cluster.faults.support_group import make_leader
+from tests.cluster.faults.support_group import hold_the_gil, make_leader
 from tests.support import eventually
 from tests.support.nodes import NodeGroup
 
 HELD_S = 2.0
-
-
-def hold_the_gil(seconds: float) -> None:
-    # Unlike CDLL, PyDLL does not release the GIL during calls.
-    ctypes.PyDLL(None).usleep(ctypes.c_uint(round(seconds * 1e6)))
 
 
 @pytest.mark.shows("D6")
@@ -29,7 +23,7 @@ def test_embedded_leader_is_replaced_while_the_gil_is_held(tmp_path: Path, caplo
         for node in there:
             node.start()
         with (
-            tenure.join(here.address, group.endpoints.split(","), ephemeral=True) as embedded,
+            tenure.join(here.address, group.endpoints.split(","), ephemeral=True, election_timeout=0.3) as embedded,
             tenure.connect([node.address for node in there]) as client,
         ):
             term = make_leader(group.endpoints, here.address)

@@ -17,7 +17,6 @@ import pytest
 
 import tenure
 from bench.delay import delayed
-from tenure.cluster.config import ELECTIONS
 from tenure.runtime.env import boot_clock
 from tenure.stores import lookup
 from tenure.stores.connect import prepare
@@ -115,8 +114,7 @@ def test_postgresql_in_two_regions(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("leader_region", ["home", "far"])
 def test_raft_in_two_regions(tmp_path: Path, leader_region: str) -> None:
-    options = ("--durability", "process", "--election-timeout", str(ELECTIONS["region"][0]))
-    with LinkedGroup(tmp_path, options=options) as group, ExitStack() as stack:
+    with LinkedGroup(tmp_path, options=("--durability", "process")) as group, ExitStack() as stack:
         links = group.links
         leader, follower, other = (node.address for node in (group.leader(), *group.followers()))
         far_node, home_node = (leader, follower) if leader_region == "far" else (follower, leader)

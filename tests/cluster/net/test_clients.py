@@ -9,12 +9,15 @@ import logging
 import signal
 import socket
 import struct
+from dataclasses import replace
 from typing import Any
 from unittest.mock import Mock, patch
 
 import pytest
 
 from tenure.cluster.net import open_client
+from tenure.cluster.net.handshake import AcceptorHandshake
+from tenure.cluster.net.handshake_stream import HandshakeStream
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Connection, Hello
 from tenure.runtime.address import Address
@@ -137,6 +140,40 @@ def test_refused_unresolvable_and_unresponsive_addresses() -> None:
             at = Address("127.0.0.1", silent.getsockname()[1])
             with pytest.raises(TimeoutError, match=r"within 0\.2 s"):
                 await open_client(env, at, client(), [SECRET], 0.2)
+
+    run(work)
+
+
+@pytest.mark.shows("U9")
+@pytest.mark.parametrize("secret", [None, SECRET], ids=["plain", "TLS"])
+@pytest.mark.parametrize("finishes", [True, False])
+def test_node_that_has_responded_gets_longer_for_its_handshake(
+    secret: bytes | None, finishes: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tenure.cluster.net.connection.HANDSHAKE_TIMEOUT_S", TIMEOUT_S if finishes else 1.5)
+    receive = HandshakeStream.data_received
+
+    def receive_late(stream: HandshakeStream, data: bytes) -> None:
+        is_last_message = isinstance(stream.handshake, AcceptorHandshake) and stream.other is not None
+        if not is_last_message:
+            receive(stream, data)
+        elif finishes:
+            stream.env.call_later(1.5, receive, stream, data)
+
+    monkeypatch.setattr(HandshakeStream, "data_received", receive_late)
+
+    async def work(env: RealEnv) -> None:
+        (node,) = await mesh(env, 1, secret=secret)
+        node.hello = replace(node.hello, info={"silence_ms": 2500})
+        opening = open_client(env, Address.parse(node.address), client(), [secret] if secret else [], 1.0)
+        if finishes:
+            connection, welcome = await opening
+            connection.close("done")
+            assert welcome.election_timeout_s == 2.5
+        else:
+            with pytest.raises(TimeoutError, match=r"handshake with .* within 1\.5 s"):
+                await opening
+        await node.stop()
 
     run(work)
 

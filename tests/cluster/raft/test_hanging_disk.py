@@ -7,12 +7,11 @@ from collections.abc import Callable
 
 import pytest
 
-from tenure.cluster.protocol.limits import ELECTION_TIMEOUT_MAX_S
 from tenure.cluster.raft.leader_transfer import DISK_STALL_TIMEOUTS
 from tenure.cluster.raft.messages import TIMEOUT_NOW, decode
-from tests.simulation.raft.lab import World
+from tests.simulation.raft.lab import ELECTION_TIMEOUT_S, World
 
-STALL_TIMEOUT_S = DISK_STALL_TIMEOUTS * ELECTION_TIMEOUT_MAX_S
+STALL_TIMEOUT_S = DISK_STALL_TIMEOUTS * 2 * ELECTION_TIMEOUT_S
 STEP_S = 0.04
 
 

@@ -351,7 +351,6 @@ def test_peers_wall_ms_advances_from_highest_reported_time() -> None:
         ({"peers": ("B",), "single": True}, "single"),
         ({"peers": ("A", "B")}, "a duplicate or the node itself"),
         ({"peers": ("B", "B")}, "a duplicate or the node itself"),
-        ({"peers": ("B", "C"), "heartbeat_s": 0.2}, "heartbeat"),
         ({"peers": ("B", "C"), "tail_bytes": 10, "compact_bytes": 5}, "tail"),
     ],
 )

@@ -43,7 +43,7 @@ def test_each_private_name_appears_once_in_one_file() -> None:
 @pytest.mark.shows("R13")
 def test_nodes_in_one_process_have_separate_clock_journal_and_settings() -> None:
     one = World("ABC")
-    other = World("ABC", election_min_s=1.0, election_max_s=2.0)
+    other = World("ABC", election_min_s=1.0)
     other.now = 90_000.0
     one.form("A")
     other.now += 3.0

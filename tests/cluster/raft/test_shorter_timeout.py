@@ -10,14 +10,14 @@ def restarted_with_shorter_timeout() -> World:
 
     C is disconnected from the leader, A.
     """
-    w = World("ABC", election_min_s=1.0, election_max_s=2.0)
+    w = World("ABC", election_min_s=1.0)
     w.now += 2.0
     w.form("A")
     w.cut("A", "C")
     w.now += 1.5
     w.heartbeat("A", "B")
     w.kill("B")
-    w["B"].config.update(election_min_s=0.3, election_max_s=0.6)
+    w["B"].config.update(election_min_s=0.3)
     w.restart("B", "C")
     w.now += 0.35
     assert w["A"].raft.has_fresh_majority()

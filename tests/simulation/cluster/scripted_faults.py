@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING
 
+from tenure.core.limits import ELECTION_TIMEOUT_S
 from tests.simulation.cluster.kinds import Count, Fault
 from tests.simulation.cluster.node import SimNode, restarted
 from tests.simulation.cluster.work import NAMES
@@ -13,8 +14,8 @@ from tests.simulation.violation import Violation
 if TYPE_CHECKING:
     from tests.simulation.cluster.world import World
 
-STEP_DOWN_S = 1.5
-"""Two election timeouts and a heartbeat."""
+STEP_DOWN_S = 4.25 * ELECTION_TIMEOUT_S
+"""Two of the longest election timeouts, and a heartbeat."""
 
 
 async def find_leader(world: World, within_s: float) -> SimNode | None:

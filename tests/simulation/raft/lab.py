@@ -26,6 +26,9 @@ from tests.simulation.virtual.disk import SimDisk
 from tests.simulation.virtual.loop import VirtualLoop
 from tests.simulation.virtual.stepped import START_S, SteppedEnv, SteppedTimer
 
+ELECTION_TIMEOUT_S = 0.3
+"""The delays and pauses of the scenarios and profiles are in proportion to this timeout."""
+
 
 class Link:
     """One connection between two nodes."""
@@ -109,7 +112,7 @@ class LabNode:
         self.world = world
         self.name = name
         self.boot_id = name.encode()
-        self.config = config
+        self.config = {"election_min_s": ELECTION_TIMEOUT_S, **config}
         self.configured_peers: tuple[str, ...] | None = None
         self.drive = SimDisk(random.Random(world.rng.random()))
         self.alive = False

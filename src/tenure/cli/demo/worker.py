@@ -13,7 +13,7 @@ from http.client import HTTPConnection
 
 import tenure
 from tenure.cli.child_process import exit_with_parent
-from tenure.cli.demo.processes import ELECTION, JOB, LEASE_S, PARENT_JOB, REPLACE_AFTER_S, RUN
+from tenure.cli.demo.processes import ELECTION, ELECTION_TIMEOUT_S, JOB, LEASE_S, PARENT_JOB, REPLACE_AFTER_S, RUN
 from tenure.jobs import Run
 from tenure.strategic import RankedStrategy
 
@@ -58,6 +58,7 @@ def main() -> None:
             discover=given["discover"],
             data_dir=given["data_dir"],
             replace_after=REPLACE_AFTER_S,
+            election_timeout=ELECTION_TIMEOUT_S,
             node_id=label,
             zone=label,
             ready_timeout=READY_TIMEOUT_S,
