@@ -15,13 +15,19 @@ logger = logs.Logger(__name__)
 WINDOW_S: Final = 5.0
 DELAY_MAX_S: Final = 0.004
 """A thread that wants the interpreter lock waits 5 ms for each busy one, and a request needs the lock many times."""
-BUSY_SHARE: Final = 0.1
-"""If the process uses less of one core than this, the delay has another cause, such as an overloaded machine."""
+BUSY_SHARE: Final = 0.05
+"""If the other threads use less of one core than this, the delay has another cause, such as an overloaded machine.
+
+A container may be limited to a tenth of a core, however busy it is.
+"""
 WARN_EVERY_S: Final = 3600.0
 
 
 class DelayMeter:
-    """Takes the median lateness of a timer, and reports it as the node's ``delay_ms`` if it is too high."""
+    """Takes the median lateness of a timer, and reports it as the node's ``delay_ms`` if it is too high.
+
+    The node keeps that figure when the delay ends, so that ``tenure doctor`` can still explain a lost lease.
+    """
 
     def __init__(self, env: Env) -> None:
         self._env = env
@@ -30,7 +36,7 @@ class DelayMeter:
 
     def _begin_window(self) -> None:
         self._began = self._env.clock()
-        self._cpu_s = machine.cpu_s()
+        self._cpu_s = machine.other_threads_cpu_s()
         self._samples: list[float] = []
 
     def observe(self, node: Node, late_s: float) -> None:
@@ -39,8 +45,10 @@ class DelayMeter:
         if now - self._began < WINDOW_S:
             return
         delay_s = statistics.median_low(self._samples)
-        delayed = delay_s > DELAY_MAX_S and machine.cpu_s() - self._cpu_s > BUSY_SHARE * (now - self._began)
-        node.delay_ms = round(delay_s * 1000) if delayed else 0
+        is_busy = machine.other_threads_cpu_s() - self._cpu_s > BUSY_SHARE * (now - self._began)
+        delayed = delay_s > DELAY_MAX_S and is_busy
+        if delayed:
+            node.delay_ms = round(delay_s * 1000)
         if not delayed or node.delayed_since is None:
             node.delayed_since = self._began if delayed else None
         if delayed and now - self._warned_at >= WARN_EVERY_S:

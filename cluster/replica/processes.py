@@ -17,7 +17,7 @@ class Observations(NamedTuple):
 
     Attributes:
         unreached_since: for each peer to which the node is not connected.
-        delay_ms: how much busy threads of the application delay the node.
+        delay_ms: how much busy threads of the application delay the node, or did when they last were busy.
         group_down_since: since when no replica that responds has a leader.
         warn_at: when the replica's present wait becomes a warning.
     """

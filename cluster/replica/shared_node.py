@@ -307,6 +307,11 @@ class SharedConnector(TcpConnector):
         problem = self._shared.files.state.problem
         return super().problem() if problem is None else problem.detail
 
+    def overload(self) -> str:
+        if self._shared.files.state.observations.delayed_since is None:
+            return ""
+        return "busy threads of the application delay the Raft node, so pass node_process=True to tenure.join"
+
     def forming_s(self) -> float:
         return FORMING_S
 

@@ -17,6 +17,8 @@ import tenure
 from tenure.cli.group.access import discover_group
 from tenure.cli.main import actions_of, make_parser
 from tenure.cluster.replica import delay, shared_node
+from tenure.cluster.replica.node import Node
+from tests.cluster.faults.support_group import hold_the_gil
 from tests.cluster.group.support import WITHIN_S, Fleet
 from tests.cluster.program_shared_node import node_pid
 from tests.support import eventually
@@ -122,7 +124,29 @@ def test_node_beside_busy_threads_names_the_option(
             eventually(lambda: "node_process=True" in caplog.text, WITHIN_S)
             parser = make_parser("status", actions_of("status")[""], "tenure")
             options = parser.finish(parser.parse_args(["--connect", address, "--timeout", str(WITHIN_S)]))
-            # The figure covers only the latest window, and one as short as this can have a median below the limit.
             eventually(lambda: discover_group(options).answers[address].delay_ms > 0, WITHIN_S)
         finally:
             done.set()
+
+
+@pytest.mark.shows("U9")
+def test_lease_that_expires_beside_busy_threads_names_the_option(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def observe(meter: object, node: Node, late_s: float) -> None:
+        node.delayed_since = 1.0 if is_busy else None
+
+    def detail_of_a_loss() -> str:
+        eventually(lambda: bool(coordinator._backend.loop.overload()) == is_busy, WITHIN_S)
+        lease = coordinator.acquire(f"work-{is_busy}", lease_time=1, auto_extend=True)
+        assert lease is not None
+        hold_the_gil(1.1)
+        assert lease.lost.wait(WITHIN_S)
+        return lease.lost.detail
+
+    monkeypatch.setattr(delay.DelayMeter, "observe", observe)
+    is_busy = False
+    with tenure.join(f"127.0.0.1:{free_ports(1)[0]}", single=True, data_dir=str(tmp_path)) as coordinator:
+        assert "node_process" not in detail_of_a_loss()
+        is_busy = True
+        assert "node_process=True" in detail_of_a_loss()

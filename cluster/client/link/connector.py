@@ -39,6 +39,10 @@ class Connector(ABC):
         """Return what is known about why no node can be used, for error messages. Safe to call from any thread."""
         return "" if self.discovery is None else self.discovery.problem
 
+    def overload(self) -> str:
+        """See ``CallLoop.overload``. Safe to call from any thread."""
+        return ""
+
     def unrestricted(self) -> Connector:
         """Return a connector that also reaches the nodes that this one must not use, to ask them for their status."""
         return self

@@ -95,6 +95,7 @@ class Dispatcher(CallLoop, LinkOwner):
         self.subscribers: Sized = {}
         self.newest_number = 0
         self.on_dial_failed: Callable[[], object] | None = None
+        self._connector = connector
         self.link = LeaderLink(env, connector, hello, self)
 
     # The following methods may be called from any thread.
@@ -114,6 +115,9 @@ class Dispatcher(CallLoop, LinkOwner):
 
     def error(self) -> str:
         return self.link.error()
+
+    def overload(self) -> str:
+        return self._connector.overload()
 
     def send_directly(self, request: Request, deadline: float) -> bool:
         """Send a request directly from the calling thread. Returns False if the I/O thread must send it instead.

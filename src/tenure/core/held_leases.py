@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from tenure.core.lease_state import WARN_AT, LeaseSession, LeaseState
+from tenure.core.lease_state import TIMED_OUT, WARN_AT, LeaseSession, LeaseState
 from tenure.core.limits import is_listed
 from tenure.runtime import logs
 from tenure.runtime.call_loop import CallLoop, LoopListener
@@ -47,7 +47,7 @@ class HeldLeases(LoopListener):
 
     def expired(self, lease: LeaseState) -> None:
         """Mark a lease as expired. Thread-safe: the state changes immediately, and callbacks run on the I/O thread."""
-        if not lease.end(self._why_expired(lease), self._loss_detail(lease)):
+        if not self._end(lease, self._why_expired(lease)):
             return
         if not self._loop.post(self._after_loss, lease):
             # The I/O thread has stopped, but other threads may still be waiting on ``lease.lost``.
@@ -110,7 +110,7 @@ class HeldLeases(LoopListener):
     def lose(self, lease: LeaseState, reason: LossReason) -> None:
         """Mark a lease as lost, notify its holder and stop tracking it."""
         if not lease.reason:
-            lease.end(reason, self._loss_detail(lease))
+            self._end(lease, reason)
         self._after_loss(lease)
 
     def _why_expired(self, lease: LeaseState) -> LossReason:
@@ -120,7 +120,10 @@ class HeldLeases(LoopListener):
             return LossReason.PAUSED
         return LossReason.UNREACHABLE if self._loop.error() else LossReason.EXPIRED
 
-    def _loss_detail(self, lease: LeaseState) -> str:
+    def _end(self, lease: LeaseState, reason: LossReason) -> bool:
+        return lease.end(reason, self._loss_detail(lease, reason))
+
+    def _loss_detail(self, lease: LeaseState, reason: LossReason) -> str:
         """Describe the last renewal and any connection problem, for ``LostEvent.detail``."""
         session = lease.session
         renewed_at = lease.renewed_at if session is None else max(lease.renewed_at, session.renewed_at)
@@ -132,6 +135,9 @@ class HeldLeases(LoopListener):
             details.append(f"this process was paused for {paused_s:.1f} s")
         elif error := self._loop.error():
             details.append(error)
+        was_renewed_late = lease.auto_extend and (reason in TIMED_OUT or reason is LossReason.SESSION_ENDED)
+        if was_renewed_late and (advice := self._loop.overload()):
+            details.append(advice)
         return "; ".join(details)
 
     def _after_loss(self, lease: LeaseState) -> None:
@@ -203,7 +209,7 @@ class HeldLeases(LoopListener):
     def announce_close(self) -> None:
         """Set the ``lost`` event of every lease. Renewals continue while the holders finish their work."""
         for lease in list(self.leases.values()):
-            if lease.end(LossReason.CLOSING, self._loss_detail(lease)):
+            if self._end(lease, LossReason.CLOSING):
                 logger.warning("lease.closing name=%s token=%d", lease.shown, lease.token)
                 self._notify(lease)
 

@@ -180,6 +180,10 @@ class CallLoop:
         """Return why the backend cannot reach its servers, or an empty string if it can."""
         return ""
 
+    def overload(self) -> str:
+        """Return what to do if this process is too busy to renew its leases in time, or else an empty string."""
+        return ""
+
     # These methods run on the I/O thread.
 
     @property
