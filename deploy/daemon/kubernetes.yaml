@@ -94,9 +94,9 @@ spec:
             timeoutSeconds: 5
             failureThreshold: 6
           resources:
-            # A busy machine shares its CPU time in proportion to the requests. With a small share, such as 100m,
-            # renewals and Raft heartbeats come too late, and the pod keeps losing its leases.
-            requests: {cpu: 500m, memory: 256Mi}
+            # A busy machine shares its CPU time in proportion to the requests. tenure needs 100m to renew its
+            # leases in time there, so add what your own code needs.
+            requests: {cpu: 100m, memory: 256Mi}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
