@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import errno
+import os
 import sqlite3
 from collections.abc import Iterator
 from pathlib import Path
@@ -46,8 +48,27 @@ def test_one_holder_under_kills_on_sqlite(tmp_path: Path) -> None:
 @pytest.mark.shows("U10")
 def test_sqlite_syncs_the_deletion_of_its_journal(tmp_path: Path) -> None:
     extra = 3
-    with SqliteStore(f"sqlite:///{tmp_path}/leases.db", "default")._connected(10) as connection:
+    store = SqliteStore(f"sqlite:///{tmp_path}/leases.db", "default")
+    store.open(10)
+    with store._connected(10) as connection:
         assert connection.execute("PRAGMA synchronous").fetchone() == (extra,)
+
+
+def test_sqlite_warns_instead_of_syncing_a_directory_that_cannot_be_synced(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With EXTRA, SQLite would report every commit as failed."""
+
+    def unsupported(fd: int) -> None:
+        raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
+
+    monkeypatch.setattr(os, "fsync", unsupported)
+    store = SqliteStore(f"sqlite:///{tmp_path}/leases.db", "default")
+    warnings = store.open(10).warnings
+    full = 2
+    with store._connected(10) as connection:
+        assert connection.execute("PRAGMA synchronous").fetchone() == (full,)
+    assert "can undo the last write" in warnings[0]
 
 
 @pytest.mark.shows("P23")

@@ -7,6 +7,7 @@ unreliable.
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import sqlite3
 import threading
@@ -42,6 +43,9 @@ _IS_SHARED: Final = """SELECT 1 FROM sqlite_master
     WHERE type = 'table' AND name <> 'tenure_documents' AND name NOT GLOB 'sqlite_*' LIMIT 1"""
 # Even in WAL mode, a file has only one writer at a time.
 _SHARED: Final = "Transactions on the other tables in this file block lease renewals. Use a separate file for tenure"
+_UNSYNCED: Final = (
+    "The file system cannot sync directories, so a power failure can undo the last write. Move the file to a local disk"
+)
 _ROW: Final = "namespace = :namespace AND key = :key"
 _READ: Final = f"SELECT CAST(value AS BLOB), version FROM tenure_documents WHERE {_ROW}"
 
@@ -49,6 +53,20 @@ _READ: Final = f"SELECT CAST(value AS BLOB), version FROM tenure_documents WHERE
 # connection, and this lock delays any fork until that connection is closed.
 _in_use: Final = threading.Lock()
 os.register_at_fork(before=_in_use.acquire, after_in_parent=_in_use.release, after_in_child=_in_use.release)
+
+
+def _can_sync_directory(path: str) -> bool:
+    """Return False if the file system of this file cannot sync directories, as with some shared folders of VMs."""
+    try:
+        fd = os.open(os.path.dirname(os.path.realpath(path)), os.O_RDONLY)
+        try:
+            os.fsync(fd)
+        finally:
+            os.close(fd)
+    except OSError as error:
+        # Other errors may be temporary, and are left for SQLite to report.
+        return error.errno not in (errno.EINVAL, errno.ENOTSUP, errno.ENOSYS)
+    return True
 
 
 class SqliteStore(Store):
@@ -62,6 +80,7 @@ class SqliteStore(Store):
         if path in ("", ":memory:"):
             raise UsageError("the URL has no file path", "use sqlite:///relative.db or sqlite:////absolute.db")
         self._path = os.path.abspath(path)
+        self._syncs_directory = True
 
     @contextlib.contextmanager
     def _connected(self, timeout: float) -> Iterator[sqlite3.Connection]:
@@ -70,8 +89,10 @@ class SqliteStore(Store):
             contextlib.closing(sqlite3.connect(self._path, timeout=timeout, isolation_level=None)) as connection,
         ):
             # SQLite commits by deleting its journal, and by default does not sync that deletion. After a power failure,
-            # it would find the journal again and roll the transaction back.
-            connection.execute("PRAGMA synchronous = EXTRA")
+            # it would find the journal again and roll the transaction back. EXTRA adds that sync, but fails every
+            # commit if the directory cannot be synced.
+            level = "EXTRA" if self._syncs_directory else "FULL"
+            connection.execute(f"PRAGMA synchronous = {level}")
             yield connection
 
     def _run(self, sql: str, timeout: float, **values: object) -> tuple[list[Any], int]:
@@ -95,6 +116,7 @@ class SqliteStore(Store):
             )
         with _in_use:
             create_private(self._path)
+        self._syncs_directory = _can_sync_directory(self._path)
         self._run(TABLE, timeout)
         if not self._run(_IS_CURRENT, timeout)[0]:
             raise UsageError(
@@ -102,10 +124,12 @@ class SqliteStore(Store):
                 OTHER_RELEASE_HINT,
             )
         self._run(INDEX, timeout)
+        warnings = [] if self._syncs_directory else [_UNSYNCED]
         shared, _ = self._run(_IS_SHARED, timeout)
         if shared:
             logger.warning_once("store.shared_file path=%s hint=%s", self._path, _SHARED)
-        return Promises("sqlite", poll_interval=1.0, warnings=(_SHARED,) if shared else ())
+            warnings.append(_SHARED)
+        return Promises("sqlite", poll_interval=1.0, warnings=tuple(warnings))
 
     def setup(self) -> str:
         return f"{TABLE}\n{INDEX}"
