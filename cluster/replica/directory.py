@@ -15,7 +15,7 @@ from tenure.cluster.platform.ports import Env
 from tenure.cluster.platform.wakeup import completed
 from tenure.cluster.replica.processes import ReplicaState
 from tenure.cluster.storage import Meta, Storage
-from tenure.cluster.storage.storage import INCARNATION_BYTES, memory_storage
+from tenure.cluster.storage.storage import INCARNATION_BYTES, hint_for, memory_storage
 from tenure.runtime.address import Address
 from tenure.runtime.errors import CoordinationError, UsageError
 
@@ -87,7 +87,7 @@ class DataDirectory:
         try:
             self.meta.save(**changes)
         except OSError as error:
-            raise CoordinationError(f"disk I/O failed on this node: {error}", "free some disk space") from error
+            raise CoordinationError(f"disk I/O failed on this node: {error}", hint_for(error)) from error
 
     def save_address(self) -> None:
         """Save the address under which the node will get its data.

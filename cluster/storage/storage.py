@@ -163,21 +163,29 @@ def _explain(error: OSError, directory: str, file: str = "") -> CoordinationErro
         return UsageError(
             f"data directory {directory!r} is not a directory", "Pass a directory, or a path where one can be created"
         )
+    kind = UsageError if error.errno in (errno.EROFS, errno.EACCES, errno.EPERM) else CoordinationError
+    return kind(f"data directory {directory!r} cannot be used: {reason}", hint_for(error))
+
+
+def hint_for(error: OSError) -> str:
+    """Return what the operator should do about an error from the data directory."""
     if error.errno == errno.EROFS:
-        hint = (
+        return (
             "Mount the file system for writing, or use a directory on a writable volume. "
             "If it was writable before, check the kernel's log for disk errors"
         )
-        return UsageError(f"data directory {directory!r} cannot be used: {reason}", hint)
     if error.errno in (errno.EACCES, errno.EPERM):
-        hint = (
+        return (
             "Make sure that the user running this node owns the directory (mode 0700) and its files, "
             "or use another directory"
         )
-        return UsageError(f"data directory {directory!r} cannot be used: {reason}", hint)
-    return CoordinationError(
-        f"data directory {directory!r} cannot be used: {reason}", "Check the disk, then start the node again"
-    )
+    if error.errno in (errno.ENOSPC, errno.EDQUOT):
+        return "Free some disk space"
+    if error.errno in (errno.EMFILE, errno.ENFILE):
+        return "Raise the limit on open files (ulimit -n, or the system's own limit), or find what keeps so many open"
+    if error.errno == errno.ENOMEM:
+        return "Free some memory, or raise this process's memory limit"
+    return "Check the disk, then start the node again"
 
 
 def _open_files(env: Env, disk: Disk, directory: str, synced: bool, segment_bytes: int) -> Storage:

@@ -279,6 +279,16 @@ def test_permission_error_on_open_is_usage_error(number: int, advice: str) -> No
         opened(drive)
 
 
+@pytest.mark.parametrize(
+    ("number", "advice"), [(errno.EMFILE, "ulimit -n"), (errno.ENFILE, "open files"), (errno.ENOMEM, "memory")]
+)
+def test_shortage_of_files_or_memory_is_not_blamed_on_the_disk(number: int, advice: str) -> None:
+    with pytest.raises(CoordinationError) as caught:
+        opened(SimDisk(faults={1: OSError(number, os.strerror(number))}))
+    assert advice in caught.value.hint
+    assert not isinstance(caught.value, UsageError)
+
+
 def test_io_error_on_open_is_reported_with_cause() -> None:
     drive = stopped_node_disk(entries(1, 5), None)
     drive.faults = {drive.calls + 3: OSError(errno.EIO, "Input/output error")}
