@@ -22,7 +22,7 @@ from tenure.cluster.client.link.connector import Connector
 from tenure.cluster.client.link.direct import LINK_ERRORS, DirectLink, replica_status
 from tenure.cluster.config import NodeConfig
 from tenure.cluster.group.policy import SHRINK_AFTER_S
-from tenure.cluster.platform.ports import ChangeOutcome, Env, Hello
+from tenure.cluster.platform.ports import Env, Hello
 from tenure.cluster.platform.wakeup import sleep
 from tenure.cluster.protocol.codes import CLOSING_NODE_PREFIX, Op
 from tenure.cluster.replica.node import Node
@@ -42,8 +42,11 @@ RETRY_S: Final = 0.2
 RESPONSE_TIMEOUT_S: Final = 2.0
 # This is also the delay before the first notification, so that a rolling restart does not pause the workers.
 NOTIFY_EVERY_S: Final = 0.25
-# If a node stops for one of these reasons, the group goes on working without it.
-GROUP_GOES_ON: Final = ("quorum_remains", "has_successor", "standalone")
+# A leadership transfer takes a few round trips. If it takes longer, its target has probably stopped too, and the others
+# cannot elect a leader until this node has gone.
+HANDOVER_S: Final = 0.3
+# A Raft leader that stops for one of these reasons is the last to go, so nobody needs its role.
+LAST_TO_STOP: Final = ("all_closing", "permitted")
 
 
 def check_drain_timeout(config: NodeConfig, drain_s: float) -> None:
@@ -71,7 +74,7 @@ class NodeDrain:
         self._timeout_s = timeout_s
         self._closing_since = 0.0
         self._waiting_since: float | None = None
-        self._transfer_outcomes: list[ChangeOutcome] | None = None
+        self._handover_until: float | None = None
         self.departure = Departure.STAYING
 
     @property
@@ -89,10 +92,11 @@ class NodeDrain:
 
     def is_over(self, node: Node, reason: str) -> bool:
         """Return whether the node may stop, because there is a reason or because the time is up."""
-        if reason in GROUP_GOES_ON and self._timeout_s and not self._has_handed_over(node):
-            reason = ""
+        is_ready = bool(reason) or not self._timeout_s
+        if is_ready and reason not in LAST_TO_STOP and not self._has_handed_over(node):
+            return False
         if self._waiting_since is None:
-            if reason or not self._timeout_s:
+            if is_ready:
                 return True
             self._waiting_since = self._env.clock()
             logger.info("node.draining node=%s timeout_s=%g", node.address, self._timeout_s)
@@ -112,13 +116,14 @@ class NodeDrain:
         If the leader just stopped, all requests would wait for the election timeout.
         """
         voters = node.voters()
-        has_majority = sum(voters.values()) > len(voters) // 2
-        if not (node.raft.is_leader and has_majority):
+        connected = sum(voters.values())
+        has_successor = connected > max(1, len(voters) // 2)
+        if not (node.raft.is_leader and has_successor):
             return True
-        if self._transfer_outcomes is None:
-            self._transfer_outcomes = []
-            node.raft.transfer_leadership(None, self._transfer_outcomes.append)
-        return bool(self._transfer_outcomes)
+        if self._handover_until is None:
+            self._handover_until = self._env.clock() + HANDOVER_S
+            node.raft.transfer_leadership(None, lambda outcome: None)
+        return self._env.clock() >= self._handover_until
 
 
 class RemainingWork:

@@ -25,8 +25,8 @@ async def _announce(replica: Replica, ready: Callable[[], None]) -> None:
 async def run_node(config: NodeConfig, drain_s: float, stops: asyncio.Queue[None], ready: Callable[[], None]) -> None:
     """Run a standalone node on the current event loop. ``ready`` is called once the replica is ready.
 
-    An item in ``stops`` stops the node. It first hands over its Raft leadership, and in a managed group its vote. That
-    takes at most ``drain_s`` seconds, and a second item cuts it short.
+    An item in ``stops`` stops the node. It first hands over its Raft leadership, and in a managed group its vote. It
+    waits at most ``drain_s`` seconds for the latter, or until a second item arrives.
 
     Raises:
         UsageError, CoordinationError: the node could not start, or had to stop.

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 import tenure
+from tenure.cluster.replica.drain import HANDOVER_S, NodeDrain
 from tests.cluster.faults.support_group import make_leader
 from tests.cluster.group.support import WITHIN_S
 from tests.support import eventually
@@ -26,16 +28,36 @@ def test_standalone_node_hands_over_at_sigterm(tmp_path: Path) -> None:
         leader = group.nodes[0]
         make_leader(group.endpoints, leader.address)
         assert leader.stop() == 0
-        assert has_handed_over(leader.log(), leader.address)
+        # It does not wait long for its successor, which a busy machine may delay.
+        assert "raft.transfer_started " in leader.log().rpartition("raft.lead ")[2]
 
 
-@pytest.mark.parametrize("kind", ["static", "managed"])
-@pytest.mark.parametrize("has_sibling", [False, True], ids=["replica stops", "worker is replaced"])
+def test_leader_stops_soon_although_its_successor_never_takes_over() -> None:
+    env, node = Mock(), Mock()
+    node.voters.return_value = dict.fromkeys("ABC", True)
+    drain = NodeDrain(env, timeout_s=0)
+    for now, is_over in ((0, False), (HANDOVER_S / 2, False), (HANDOVER_S, True)):
+        env.clock.return_value = now
+        assert drain.is_over(node, "") == is_over
+    assert node.raft.transfer_leadership.call_count == 1
+
+
+@pytest.mark.parametrize(
+    ("kind", "size", "has_sibling"),
+    [("static", 3, False), ("static", 2, True), ("managed", 3, False), ("managed", 3, True)],
+)
 def test_embedded_node_hands_over_at_close(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, kind: str, has_sibling: bool
+    tmp_path: Path,
+    caplog: pytest.LogCaptureFixture,
+    kind: str,
+    size: int,
+    has_sibling: bool,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    # On a busy machine, the transfer can take longer.
+    monkeypatch.setattr("tenure.cluster.replica.drain.HANDOVER_S", WITHIN_S)
     caplog.set_level("INFO", "tenure")
-    addresses = [f"127.0.0.1:{port}" for port in free_ports(3)]
+    addresses = [f"127.0.0.1:{port}" for port in free_ports(size)]
     opened: list[tenure.Coordinator] = []
 
     def join(address: str) -> None:
@@ -50,7 +72,7 @@ def test_embedded_node_hands_over_at_close(
         if has_sibling:
             join(addresses[0])
         make_leader(",".join(addresses), addresses[0])
-        eventually(lambda: sum(each.voter and each.connected for each in opened[0].members.list()) == 3, WITHIN_S)
+        eventually(lambda: sum(each.voter and each.connected for each in opened[0].members.list()) == size, WITHIN_S)
         opened[0].close()
         assert has_handed_over(caplog.text, addresses[0])
         assert opened[1].acquire("work", timeout=WITHIN_S) is not None
