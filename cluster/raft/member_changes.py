@@ -187,7 +187,7 @@ class MemberChanges(MemberChangesFields):
 
         Without such a majority, the group could not commit anything after the change.
         """
-        since = self._runtime.clock() - self._runtime.config.election_max_s
+        since = self._runtime.clock() - self._runtime.config.election_min_s
         peers = self._members.peers
         silent = [
             name for name in names if name != self._me and not (peers[name].voter and peers[name].answered >= since)
