@@ -135,8 +135,9 @@ async def _play(world: World, faults: Faults, seconds: float) -> None:
         await faults.run(until)
         await faults.repair()
         await _wait_for_clients(working)
-        await world.settle()
+        await world.catch_up()
         await world.check_liveness()
+        await world.settle()
     finally:
         for task in working:
             task.cancel()

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from tenure.cluster.config import NodeConfig
@@ -99,25 +101,38 @@ class World(SimWorld):
         serving = [node for node in self.nodes if node.node is not None and node.node.server.batcher.serving]
         return max(serving, key=lambda node: node.raft.term, default=None)
 
+    async def catch_up(self) -> None:
+        """Check that the group elects a leader and all nodes catch up soon after the last fault."""
+        index = self.observer.last_index
+        await self._wait_until_applied(lambda: index)
+
     async def settle(self) -> None:
-        """Check that the group elects a leader and all nodes reach the same state soon after the last fault."""
-        until = self.loop.time() + SETTLE_S
-        while not self._settled():
-            self.raise_failure()
-            if self.loop.time() >= until:
-                raise Violation(f"the nodes do not agree {SETTLE_S:g} s after the last fault: {self._where()}")
-            await asyncio.sleep(0.1)
+        """Check that all nodes reach the same state.
+
+        Followers learn of a commit with the next message, so they are always behind while a short lease is renewed.
+        """
+        for worker in self.workers:
+            for lease in worker.kept.values():
+                with suppress(CoordinationError):
+                    await lease.release()
+        await self._wait_until_applied(lambda: self.observer.last_index)
         for node in self.nodes:
             assert node.node is not None
             server = node.node.server
             self.observer.agrees(node.name, server.table.snapshot(), server.events)
 
-    def _settled(self) -> bool:
-        applied = {node.node.raft.status().applied_index for node in self.nodes if node.node is not None}
-        all_there = all(node.up and node.member for node in self.nodes)
-        return (
-            all_there and len(applied) == 1 and max(applied) >= self.observer.last_index and self.leader() is not None
-        )
+    async def _wait_until_applied(self, index: Callable[[], int]) -> None:
+        until = self.loop.time() + SETTLE_S
+        while not self._has_applied(index()):
+            self.raise_failure()
+            if self.loop.time() >= until:
+                raise Violation(f"the nodes do not agree {SETTLE_S:g} s after the last fault: {self._where()}")
+            await asyncio.sleep(0.1)
+
+    def _has_applied(self, index: int) -> bool:
+        if self.leader() is None:
+            return False
+        return all(node.up and node.member and node.raft.status().applied_index >= index for node in self.nodes)
 
     def _where(self) -> dict[str, Any]:
         fields = ("role", "term", "leader", "commit_index", "applied_index", "last_index", "member")

@@ -40,8 +40,8 @@ async def evict_together(world: World, machines: Iterable[Machine]) -> None:
 
 
 async def goes_on(world: World) -> None:
-    # A leader takes a moment to notice that it has lost its majority.
-    await world.sleep(1.5)
+    # A leader takes up to two election timeouts to notice that it has lost its majority.
+    await world.sleep(2.5 * world.config.election_timeout_s)
     await world.expect("the group goes on", world.leader, 10.0)
     world.require(await world.admin.aio.records.get("first", timeout=10.0), "the record is lost")
 
