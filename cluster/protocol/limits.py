@@ -97,4 +97,4 @@ VOTER_COUNTS: Final = (3, 5, 7)
 PREDECESSORS_MAX: Final = 32
 
 # The Raft group has had no leader for longer than any ordinary election takes, so clients and nodes log a warning.
-LEADERLESS_S: Final = 12.0
+NO_LEADER_WARNING_S: Final = 12.0

@@ -266,8 +266,9 @@ class Replication(ReplicationFields):
         silence_ms = hello.info.get("silence_ms")
         if isinstance(silence_ms, int) and silence_ms / 1000.0 < self.silence_s:
             logger.warning(
-                "raft.timeouts_differ node=%s peer=%s theirs_ms=%d", self._runtime.node_id, peer.id, silence_ms
-            )
+                "raft.timeouts_differ node=%s peer=%s ours_s=%g theirs_s=%g hint=give all nodes one election timeout",
+                self._runtime.node_id, peer.id, self._runtime.config.election_min_s, silence_ms / 1000,
+            )  # fmt: skip
             self.silence_s = max(0.0, silence_ms / 1000.0)
         if self.leads and peer in self._members.followers:
             if peer.next > self._journal.last_index:

@@ -9,7 +9,7 @@ from typing import Any, Final
 from tenure.cluster._peer import FastPath
 from tenure.cluster.platform.compiled import uses_fast_path
 from tenure.cluster.platform.ports import Env, Hello, PeerNetwork, StateMachine
-from tenure.cluster.protocol.limits import FORMAT_LEVEL, LEADERLESS_S
+from tenure.cluster.protocol.limits import FORMAT_LEVEL, NO_LEADER_WARNING_S
 from tenure.cluster.protocol.status import MemberStatus, NodeStatus
 from tenure.cluster.raft import messages as m
 from tenure.cluster.raft import snapshots
@@ -372,7 +372,7 @@ class RaftNode:
 
     def _report_missing_leader(self, now: float) -> None:
         """Log why no leader can be elected, once per leaderless period."""
-        if now - self._leader_seen_at > LEADERLESS_S and self._reported_since != self._leader_seen_at:
+        if now - self._leader_seen_at > NO_LEADER_WARNING_S and self._reported_since != self._leader_seen_at:
             self._reported_since = self._leader_seen_at
             missing = self._membership.explain_missing_leader()
             logger.warning("raft.no_leader node=%s for_s=%d %s", self.node_id, now - self._leader_seen_at, missing)

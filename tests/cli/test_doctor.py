@@ -51,7 +51,7 @@ def test_a_healthy_group_has_no_findings() -> None:
     ("changes", "severity", "text"),
     [
         ({"sync_s": 400.0}, "warning", "takes 400 ms, which is too slow for an election timeout of 1000 ms"),
-        ({"delay_ms": 80}, "notice", "have at times delayed node 10.0.0.3:7101 by 80 ms"),
+        ({"delay_ms": 80}, "notice", "waiting for the GIL, most recently for 80 ms"),
         ({"clock_ahead_s": 90.0}, "warning", "10.0.0.3:7101 is 90.0 s ahead"),
         ({"descriptors_max": 1024}, "notice", "limited to 1024 file descriptors"),
         ({"memory_bytes": 128 << 20}, "warning", "has 128 MiB of memory"),
@@ -132,7 +132,7 @@ def test_lease_that_may_not_survive_an_election_is_reported() -> None:
     lease = tenure.types.LeaseInfo("short", 0, 1, "web-1:1", 2.0, 0.0, 2.0, 1, 7, False)
     nodes = dict.fromkeys(ADDRESSES, HEALTHY)
     (finding,) = [finding for check in CHECKS for finding in check(GroupState(ADDRESSES, nodes, [lease]))]
-    assert finding.text.startswith("short: the lease time is shorter than 5 s")
+    assert finding.text.startswith("short: the lease time is shorter than 4 s")
 
 
 def test_doctor_examines_a_real_group(tmp_path: Path) -> None:

@@ -88,12 +88,12 @@ def test_options_are_immutable() -> None:
 
 def test_short_lease_time_logs_one_warning(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.WARNING):
-        ElectionOptions(lease_time=3)
+        ElectionOptions(lease_time=4)
         assert not caplog.records
-        ElectionOptions(lease_time=2.9)
+        ElectionOptions(lease_time=3.9)
         ElectionOptions(lease_time=2)
     assert [record.getMessage().split()[:3] for record in caplog.records] == [
-        ["options.short_lease", "lease_time_s=2.9", "advised_s=3:"]
+        ["options.short_lease", "lease_time_s=3.9", "advised_s=4:"]
     ]
 
 

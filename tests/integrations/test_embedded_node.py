@@ -122,7 +122,7 @@ def test_work_waits_quietly_for_a_new_group(
         return [each for each in events if each.startswith(("job.", "supervisor.", "link."))]
 
     caplog.set_level("INFO", "tenure")
-    monkeypatch.setattr(leader_link, "LEADERLESS_S", 0.0)
+    monkeypatch.setattr(leader_link, "NO_LEADER_WARNING_S", 0.0)
     addresses = [f"{HOST}:{port}" for port in free_ports(3)]
     with (
         tenure.join(addresses[0], discover=addresses, data_dir=str(tmp_path), ready_timeout=0) as first,

@@ -19,7 +19,7 @@ from tenure.cluster.client.replies import FailureInfo
 from tenure.cluster.net.discovery import Discovery
 from tenure.cluster.platform.ports import Connection, Env, Hello, Welcome
 from tenure.cluster.protocol.codes import Op, Push, Status
-from tenure.cluster.protocol.limits import LEADERLESS_S, MEMBERS_MAX
+from tenure.cluster.protocol.limits import MEMBERS_MAX, NO_LEADER_WARNING_S
 from tenure.runtime import logs
 from tenure.runtime.env import Timer
 from tenure.runtime.errors import CoordinationError
@@ -446,7 +446,7 @@ class LeaderLink:
             self._tick_due = float("inf")
             return
         self._arm_tick_timer()
-        warn_after_s = LEADERLESS_S if self.epoch else max(LEADERLESS_S, self._connector.forming_s())
+        warn_after_s = NO_LEADER_WARNING_S if self.epoch else max(NO_LEADER_WARNING_S, self._connector.forming_s())
         if self.leading:
             self._cluster_seen_at = self._led_at = now
         elif now - self._led_at > warn_after_s and not self._leaderless:

@@ -70,3 +70,6 @@ DRAIN_TIMEOUT_S: Final = 20.0
 ELECTION_TIMEOUT_S: Final = 1.0
 ELECTION_TIMEOUT_MIN_S: Final = 0.05
 ELECTION_TIMEOUT_MAX_S: Final = 60.0
+# A lease should last at least this many election timeouts. An election takes up to two of them, and may begin when the
+# lease is due for renewal, with less than two thirds of its time left.
+LEASE_TIMEOUTS_MIN: Final = 4

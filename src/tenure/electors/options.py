@@ -8,6 +8,7 @@ from datetime import timedelta
 from typing import Any, Final, Literal
 
 from tenure.core import arguments
+from tenure.core.limits import ELECTION_TIMEOUT_S, LEASE_TIMEOUTS_MIN
 from tenure.core.values import WORKER_VERSION
 from tenure.runtime import logs
 from tenure.runtime.errors import UsageError
@@ -18,7 +19,7 @@ OnLost = Literal["cancel", "signal"]
 NodeId = str | Callable[[], str]
 
 # A shorter lease can expire during a backend failover, even though its holder is healthy.
-_RECOMMENDED_LEASE_MIN_S: Final = 3.0
+_RECOMMENDED_LEASE_MIN_S: Final = LEASE_TIMEOUTS_MIN * ELECTION_TIMEOUT_S
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,7 +28,7 @@ class ElectionOptions:
 
     Args:
         wait_time: how long to wait for the lease, 0 s to 30 days. With 0, only one attempt is made.
-        lease_time: how long the lease lasts without a renewal, 0.1 s to 7 days. Values below 3 s log a warning, because
+        lease_time: how long the lease lasts without a renewal, 0.1 s to 7 days. Values below 4 s log a warning, because
             a backend failover can take longer than that.
         node_id: the holder's display name (1 to 255 bytes), or a function that returns it on every attempt (see
             ``tenure.electors.identity``). Defaults to the coordinator's node id, normally ``hostname:pid``. Two
