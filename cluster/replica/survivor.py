@@ -30,6 +30,7 @@ from tenure.cluster.server.context import Handlers, Responder
 from tenure.cluster.storage import Storage
 from tenure.cluster.storage.meta import split_ids
 from tenure.cluster.storage.offline import StoppedNodeData, read_set_aside
+from tenure.cluster.storage.storage import hint_for
 from tenure.runtime import logs
 from tenure.runtime.errors import CoordinationError, Unavailable
 
@@ -122,7 +123,7 @@ class Survivor:
                 try:
                     await self._inherit(me, others)
                 except OSError as error:
-                    return Unavailable(f"the recovered state cannot be saved: {error}", "free some disk space")
+                    return Unavailable(f"the recovered state cannot be saved: {error}", hint_for(error))
             return step.waiting
 
     def _leave(self, candidacy: bytes, cluster_id: bytes) -> None:

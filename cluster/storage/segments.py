@@ -9,7 +9,8 @@ A record is *settled* once it is durable according to the node's durability sett
   power failure.
 
 Creating a file can block for a second, so the disk thread creates the segment files and preallocates a few. With either
-setting, that thread also writes the records whose file does not exist yet.
+setting, that thread also writes the records whose file does not exist yet. Those records wait for the syncs of creating
+a file, even with "process". That happens when the first segment after a start is full.
 
 A failed write or sync is never retried, because the kernel may have dropped the pages and a second fdatasync would
 falsely succeed. The error is reported once, and no further records are settled.
