@@ -25,7 +25,6 @@ class Promises:
             same name or key, and expect a resumed watch to start with a gap.
         poll_interval: the minimum number of seconds between polls of a record that has no change notifications. 0 means
             that polling is cheap.
-        acquire_all, watches: whether these features are supported, as they are on every current backend.
         raft_group: whether ``status``, ``members`` and ``transfer_leadership`` are supported.
         loss: ``"noticed"`` if tenure can detect that the store lost data, as in a failover or a restore. Only then can
             tenure wait for the forgotten leases to expire before it grants new ones.
@@ -43,8 +42,6 @@ class Promises:
     fair_queue: bool = False
     global_order: bool = False
     poll_interval: float = 0.0
-    acquire_all: bool = True
-    watches: bool = True
     raft_group: bool = False
     loss: Literal["noticed", "unnoticed"] = "unnoticed"
     records: Literal["durable", "may_lose_writes"] = "durable"
