@@ -1,6 +1,7 @@
-"""The life cycle of a long-running task, and the two bridges that its blocking forms need.
+"""The life cycle of a leader, latch or supervisor, each of which runs as an asyncio task.
 
-``BlockingService`` runs the task on the background loop, and ``on_thread`` calls the application back from there.
+The blocking forms cross between threads twice. ``BlockingService`` runs the task on tenure's background event loop, and
+``on_thread`` lets that task call the application's blocking functions on other threads.
 """
 
 from __future__ import annotations
@@ -30,7 +31,8 @@ T = TypeVar("T")
 S = TypeVar("S", bound="ServiceTask")
 Owner = TypeVar("Owner", bound="ServiceOwner[Any]")
 
-# The services that are waiting for the current code, which therefore must not wait for them.
+# The services that have started the current code, directly or not. A service waits for its work before it ends, so if
+# that work calls ``close``, it must not wait for the service in turn, which would be a deadlock.
 _callers: Final[contextvars.ContextVar[tuple[ServiceTask, ...]]] = contextvars.ContextVar("tenure_services", default=())
 # The same for a thread of ``on_thread``, whose function may switch to another context.
 _thread: Final = threading.local()
@@ -288,9 +290,10 @@ class FunctionExited(RuntimeError):
 async def on_thread(function: Callable[[], T], lease: AsyncLease | None = None, *, pool: ThreadPool | None = None) -> T:
     """Call a blocking function under ``lease``, and return its result or raise its exception.
 
-    A function that has started cannot be cancelled, so the caller must check afterwards whether to go on. After a
-    cancellation the function may never return, so it no longer counts toward the limit of the pool. Only the
-    cancellation of an abandoned call ends the wait.
+    A thread cannot be interrupted. So if the awaiting task is cancelled after the function has started, this keeps
+    waiting for the function, and the caller must check afterwards whether to go on. The function may never return, so
+    the pool gets room for one more thread meanwhile. The exception is a call that a shutdown has abandoned (see
+    ``WatchedCall.abandon``), for which a cancellation ends the wait.
 
     Raises RuntimeError if no thread could be started.
     """
