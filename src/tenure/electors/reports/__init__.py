@@ -1,1 +1,11 @@
-"""What processes publish about their elections, and how operators read it."""
+"""What processes publish about their elections, and how operators read it.
+
+A lease only shows who leads right now. To show standbys, failures and hangs as well, each process stores a *report* in
+the backend. The report has an *entry* for each election in which the process takes part. A *participant* is one leader,
+latch, command or supervisor in one process, whether or not it holds a lease.
+
+- ``records`` defines the reports, and how the entries of several processes are combined.
+- ``reporter`` writes the report of this process.
+- ``status`` reads all reports and leases, and computes what the dashboard and the health check show.
+- ``progress`` and ``unfinished_keys`` decide when a leader or a supervisor's key has gone too long without a result.
+"""

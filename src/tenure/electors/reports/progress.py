@@ -1,7 +1,8 @@
 """The last success in each slot of a leader, and from when a slot is overdue. This module does no I/O.
 
-The health check's other rules name causes, and there is always one more cause. This one only asks when the work last
-succeeded, as Prometheus advises for batch jobs.
+The health check's other rules each detect one cause of trouble, such as an exception or a hang, and no list of causes
+is complete. This rule only asks when the work last succeeded, so it also covers causes that nobody has foreseen.
+Prometheus advises the same for batch jobs.
 """
 
 from __future__ import annotations
@@ -12,10 +13,11 @@ from typing import Final, NamedTuple
 
 from tenure.core.problems import NO_WORKER_S
 
-# A slot's longest unfinished calls do not count toward its delay: one that runs, and one that a rollout interrupted. If
-# all were excused, a call that is always killed would never be reported.
+# A slot's deadline is extended by the durations of this many unfinished calls, the longest ones. Two allow for a long
+# call that a rollout has interrupted, and for the call that repeats it. If every call extended the deadline, a call
+# that is always killed would never be reported.
 EXCUSED_CALLS: Final = 2
-# The longest are chosen from this many of the latest.
+# How many of a slot's latest unfinished calls are kept. The longest are chosen from these.
 UNFINISHED_KEPT: Final = 8
 
 
@@ -31,14 +33,24 @@ ALWAYS_RUNNING: Final = ExpectedInterval(0.0, NO_WORKER_S)
 
 
 class UnfinishedCall(NamedTuple):
-    """The last call of the term with this token, which has not succeeded, raised or hung in ``seconds``."""
+    """A call that has run for ``seconds`` without succeeding, raising or hanging.
+
+    It is either still running or was interrupted. Only the last call of a term can be unfinished, so the term's
+    ``token`` identifies it.
+    """
 
     token: int
     seconds: int
 
 
 class SlotProgress(NamedTuple):
-    """When a slot's function last ``succeeded``, or 0, in the term with which ``token``, and its calls since then."""
+    """The last success in one slot of a leader, and the calls that have not finished since.
+
+    Attributes:
+        succeeded: the time of the last success, or 0 if there has been none.
+        token: the token of the term in which that success happened, or 0.
+        unfinished: the unfinished calls since then, oldest first.
+    """
 
     slot: int
     succeeded: float = 0.0
@@ -66,12 +78,18 @@ def merged_progress(parts: Iterable[SlotProgress]) -> tuple[SlotProgress, ...]:
 
 
 def overdue_at(progress: SlotProgress, expected_interval: ExpectedInterval, counted_from: float) -> float:
-    """Return from when a slot is overdue, unless it succeeds first or its running call goes on.
+    """Return the time at which a slot becomes overdue, as far as is known now.
+
+    That is ``pause`` plus ``late_after`` after the last success, plus the durations of the two longest unfinished
+    calls. So the result moves forward with each success, and while one of those two calls keeps running. For example,
+    with ``pause=60``, ``late_after=600`` and calls that are always killed after 200 seconds, the slot is overdue 60 +
+    600 + 2 * 200 seconds after its last success.
 
     Args:
         counted_from: no success was expected before this time.
     """
     due = max(counted_from, progress.succeeded + expected_interval.pause) if progress.succeeded else counted_from
     excused_s = sum(sorted(call.seconds for call in progress.unfinished)[-EXCUSED_CALLS:])
-    # A rollout may leave the work without a process for ``NO_WORKER_S``.
+    # A ``late_after`` below ``NO_WORKER_S`` counts as that long, because an ordinary rollout may leave the work without
+    # any process for that time.
     return due + max(expected_interval.late_after, NO_WORKER_S) + excused_s

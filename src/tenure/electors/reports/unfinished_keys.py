@@ -23,13 +23,15 @@ SUSPECTS_NAMED: Final = 4
 
 
 class UnfinishedKey(NamedTuple):
-    """A key that has been called ``since`` a time on the backend's clock, without an outcome.
+    """The record of a key whose calls have had no outcome. Times are on the backend's clock.
 
     Attributes:
+        since: when the first of those calls began.
         token, began: the lease and the start of the latest call, which may still be running.
         interrupted: the number of earlier calls.
         longest: the longest of those. Each counts until the next one began, because nobody has recorded its end.
-        in_crash_loop: one of the calls was made by a replica that keeps crashing, and has been restarted ``since``.
+        in_crash_loop: one of the calls was made by a replica that keeps crashing, in a process that started after
+            ``since``.
     """
 
     supervisor: str
@@ -53,7 +55,12 @@ class UnfinishedKey(NamedTuple):
         )
 
     def is_problem(self, now: float) -> bool:
-        """Apply the rule for a slot of a leader. In a crash loop, there is no reason to wait for ``late_after``."""
+        """Return whether the health check reports this key.
+
+        That takes at least two interrupted calls. The key is then a problem when a leader's slot with the same calls
+        would be overdue (see ``overdue_at``). In a crash loop it is a problem at once, because the crashes already show
+        that the calls are not merely long.
+        """
         if self.interrupted < EXCUSED_CALLS:
             return False
         progress = SlotProgress(0, unfinished=(*self.longest, self._latest_call(now)))
@@ -78,7 +85,7 @@ def record_key(supervisor: str, key: str) -> bytes:
 
 
 def _hashed(text: str) -> bytes:
-    """A name may be as long as the key of a record."""
+    """Return a short hash, because a name or key may be too long to fit into a record key beside the prefix."""
     return sha256(text.encode(errors="replace")).hexdigest()[:32].encode()
 
 
