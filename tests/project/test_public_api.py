@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from tests.project.public_api import SNAPSHOT, describe
@@ -16,3 +18,8 @@ def test_public_api_matches_the_snapshot() -> None:
         "If this is intended, follow the deprecation policy in CHANGELOG.md and run python -m tests.project.public_api."
     )
     assert not changes, "\n".join(["The public API has changed:", *changes, advice])
+
+
+def test_no_public_signature_has_a_private_parameter() -> None:
+    private_parameter = re.compile(r"(\(|, )\*{0,2}_\w*[=,)]")
+    assert not [line for line in SNAPSHOT.read_text().splitlines() if private_parameter.search(line)]

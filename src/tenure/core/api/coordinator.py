@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 from tenure.core import arguments
 from tenure.core.api.base import ApiBase, AsyncApi, Backends, BlockingApi, async_listing, async_method
-from tenure.core.api.interrupts import LeaseGuard
+from tenure.core.api.interrupts import LeaseGuard, receiving_guard
 from tenure.core.api.lease import AsyncLease, Lease
 from tenure.core.api.lease_set import AsyncLeaseSet, LeaseSet
 from tenure.core.api.members import AsyncGroupMembers, GroupMembers
@@ -83,7 +83,6 @@ class BaseCoordinator(BlockingApi):
         node_id: str | None = None,
         free_early: bool = True,
         timeout: arguments.Seconds | None = None,
-        _guard: LeaseGuard | None = None,
     ) -> Lease | None:
         """Acquire a lease on ``name``. Returns None if it is not granted within ``wait_time``.
 
@@ -118,7 +117,7 @@ class BaseCoordinator(BlockingApi):
             (arguments.name(name),), lease_time, wait_time, max_leaders, min_lease_time, auto_extend,
             metadata, node_id, backend.node_id, free_early,
         )  # fmt: skip
-        return self._acquire(spec, timeout_s, _guard)
+        return self._acquire(spec, timeout_s, None)
 
     def _acquire(self, spec: AcquireSpec, timeout_s: float, guard: LeaseGuard | None) -> Lease | None:
         """``acquire`` for arguments that have been validated."""
@@ -129,6 +128,7 @@ class BaseCoordinator(BlockingApi):
             if granted is None:
                 return None
             lease = Lease(backend, granted[0])
+            guard = guard or receiving_guard()
             if guard is not None:
                 guard.add(lease)
             return lease
@@ -427,7 +427,6 @@ class AsyncBaseCoordinator(AsyncApi):
         node_id: str | None = None,
         free_early: bool = True,
         timeout: arguments.Seconds | None = None,
-        _guard: LeaseGuard | None = None,
     ) -> AsyncLease | None:
         """See ``Coordinator.acquire``."""
         backend, timeout_s = self._open("acquire", timeout)
@@ -435,7 +434,7 @@ class AsyncBaseCoordinator(AsyncApi):
             (arguments.name(name),), lease_time, wait_time, max_leaders, min_lease_time, auto_extend,
             metadata, node_id, backend.node_id, free_early,
         )  # fmt: skip
-        return await self._acquire(spec, timeout_s, _guard)
+        return await self._acquire(spec, timeout_s, None)
 
     async def _acquire(self, spec: AcquireSpec, timeout_s: float, guard: LeaseGuard | None) -> AsyncLease | None:
         backend = self._backend
@@ -445,6 +444,7 @@ class AsyncBaseCoordinator(AsyncApi):
             if granted is None:
                 return None
             lease = AsyncLease(backend, granted[0])
+            guard = guard or receiving_guard()
             if guard is not None:
                 guard.add(lease)
             return lease

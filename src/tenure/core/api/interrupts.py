@@ -4,7 +4,8 @@ Such an exception can arrive at any call, so code that owns a lease wraps acquir
 
     guard = LeaseGuard()
     try:
-        lease = coordinator.acquire(name, _guard=guard)
+        with guard:
+            lease = guard.keep(coordinator.acquire(name))
         ...
         lease.release()
     except BaseException:
@@ -19,6 +20,8 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable
+from contextvars import ContextVar
+from typing import Final, TypeVar
 
 from tenure.core.api.lease import LeaseBase, release_all_soon
 from tenure.core.values import Outcome
@@ -26,19 +29,62 @@ from tenure.runtime import logs
 
 logger = logs.Logger(__name__)
 
+L = TypeVar("L")
+
+_entered: Final[ContextVar[LeaseGuard | None]] = ContextVar("tenure_lease_guard", default=None)
+
 
 class LeaseGuard:
-    """Receives a lease before ``acquire`` returns it, because the caller may never get to store the result."""
+    """Receives a lease before ``acquire`` returns it, because the caller may never get to store the result.
+
+    Inside ``with guard``, ``acquire`` finds the guard in a context variable. It therefore works through an
+    application's own wrapper of ``acquire``, and needs no parameter. The block must contain nothing but that call.
+    """
 
     def __init__(self) -> None:
         self._leases: list[LeaseBase] = []
+        self._outer: LeaseGuard | None = None
+        # The context variable alone is not enough, because a task that starts inside the block keeps a copy of it.
+        self.is_receiving = False
+
+    def __enter__(self) -> None:
+        self._outer = receiving_guard()
+        self.is_receiving = True
+        _entered.set(self)
+
+    def __exit__(self, kind: object, error: object, trace: object) -> None:
+        self.is_receiving = False
+        # The garbage collector can close a coroutine in another context, which may have a guard of its own.
+        if _entered.get() is self:
+            _entered.set(self._outer)
 
     def add(self, lease: LeaseBase) -> None:
         self._leases.append(lease)
 
+    def keep(self, result: L) -> L:
+        """Guard only the lease that ``acquire`` returned, and return it.
+
+        A wrapper of ``acquire`` may have acquired other leases for itself, or this one on another thread.
+        """
+        if result is None:
+            self._leases = []
+        elif isinstance(result, LeaseBase):
+            self._leases = [result]
+        return result
+
     def release(self, outcome: Outcome) -> None:
         """Release whatever is still held, in the background. Idempotent and thread-safe."""
+        # An interrupt can keep ``__exit__`` from running.
+        self.is_receiving = False
         release_all_soon(self._leases, outcome)
+
+
+def receiving_guard() -> LeaseGuard | None:
+    """Return the guard in whose ``with`` block the caller runs, if there is one."""
+    guard = _entered.get()
+    if guard is not None and guard.is_receiving:
+        return guard
+    return None
 
 
 def if_never_exited(context_manager: object, name: str, abandon: Callable[[], object]) -> Callable[[], object]:

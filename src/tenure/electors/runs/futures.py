@@ -47,11 +47,12 @@ class BackgroundMixin(LeadingMixin):
             holder: whether to look up the current holder if the lease is not acquired.
         """
         run: ElectorRun[T] = self._new_run(name)
-        request = self._request(run)
+        request = self._request()
         errors: list[BaseException] = []
 
         async def acquire(run: ElectorRun[T]) -> AsyncLease | None:
-            return await self._aio.acquire(run.name, **request)
+            with run.guard:
+                return run.guard.keep(await self._aio.acquire(run.name, **request))
 
         async def drive() -> None:
             try:

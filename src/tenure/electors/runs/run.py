@@ -45,7 +45,7 @@ class ElectorRun(Generic[T]):
         observer: publishes the run to other processes.
 
     Attributes:
-        guard: must be passed to ``acquire``, so that ``abandon`` finds the lease.
+        guard: must surround the call of ``acquire``, so that ``abandon`` finds the lease.
         is_strategic: whether this is a strategic election, in which a run can be skipped even though the lease is free.
         cancelled_on_loss: whether the elector cancelled the work because the lease was lost.
         result_error: the error to raise because the action returned an unsuitable value, such as a coroutine.

@@ -1,0 +1,95 @@
+"""Tests that electors work with an application's own wrapper or mock of ``Coordinator.acquire``."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+from unittest import mock
+
+import pytest
+
+import tenure
+from tenure.testing import FakeCoordinator
+from tests.support import eventually
+
+
+def is_free(coordinator: tenure.Coordinator, name: str) -> bool:
+    return coordinator.state(name, consistent=True).leader is None
+
+
+def test_elector_calls_a_mock_that_checks_the_signature(tenure_fake: FakeCoordinator) -> None:
+    with mock.patch.object(FakeCoordinator, "acquire", autospec=True, return_value=None) as acquire:
+        assert tenure.LeaderElector(tenure_fake).run_if_leader("job", lambda: "ran") is None
+    acquire.assert_called_once()
+
+
+@pytest.mark.parametrize("kind", [tenure.LeaderElector, tenure.StrategicLeaderElector])
+def test_interrupt_in_a_wrapper_after_the_grant_leaves_no_lease(kind: Any) -> None:
+    def with_prefix(name: str, **options: Any) -> tenure.Lease | None:
+        if name != "job":
+            return acquire(name, **options)
+        assert acquire("shop/job", **options) is not None
+        raise KeyboardInterrupt
+
+    with tenure.local() as coordinator:
+        acquire = coordinator.acquire
+        with mock.patch.object(coordinator, "acquire", with_prefix), pytest.raises(KeyboardInterrupt):
+            kind(coordinator, options=tenure.ElectionOptions(auto_extend=True)).run_if_leader("job", int)
+        eventually(functools.partial(is_free, coordinator, "shop/job"))
+
+
+@pytest.mark.parametrize("kind", [tenure.aio.LeaderElector, tenure.aio.StrategicLeaderElector])
+def test_cancellation_in_a_wrapper_after_the_grant_leaves_no_lease(kind: Any) -> None:
+    acquire = tenure.aio.Coordinator.acquire
+
+    async def in_another_task(self: Any, name: str, **options: Any) -> Any:
+        lease = await asyncio.create_task(acquire(self, name, **options))
+        if name == "job":
+            assert lease is not None
+            raise asyncio.CancelledError
+        return lease
+
+    async def main() -> None:
+        elector = kind(coordinator, options=tenure.ElectionOptions(auto_extend=True))
+        with pytest.raises(asyncio.CancelledError):
+            await elector.run_if_leader("job", asyncio.sleep, 0)
+
+    with tenure.local() as coordinator, mock.patch.object(tenure.aio.Coordinator, "acquire", in_another_task):
+        asyncio.run(main())
+        eventually(functools.partial(is_free, coordinator, "job"))
+
+
+def test_lease_from_another_thread_is_released_after_an_interrupt() -> None:
+    def in_another_thread(name: str, **options: Any) -> tenure.Lease | None:
+        return pool.submit(acquire, name, **options).result()
+
+    with tenure.local() as coordinator, ThreadPoolExecutor(1) as pool:
+        acquire = coordinator.acquire
+        with (
+            mock.patch.object(coordinator, "acquire", in_another_thread),
+            mock.patch("tenure.electors.runs.run.ElectorRun.answered", side_effect=KeyboardInterrupt),
+            pytest.raises(KeyboardInterrupt),
+        ):
+            tenure.LeaderElector(coordinator, tenure.ElectionOptions(auto_extend=True)).run_if_leader("job", int)
+        eventually(functools.partial(is_free, coordinator, "job"))
+
+
+def test_interrupted_run_leaves_the_leases_of_the_wrapper_and_the_action_alone() -> None:
+    def with_own_lease(name: str, **options: Any) -> tenure.Lease | None:
+        own.append(acquire("wrapper"))
+        return acquire(name, **options)
+
+    def action() -> None:
+        own.append(acquire("action"))
+        raise KeyboardInterrupt
+
+    own: list[tenure.Lease | None] = []
+    with tenure.local() as coordinator:
+        acquire = coordinator.acquire
+        with mock.patch.object(coordinator, "acquire", with_own_lease), pytest.raises(KeyboardInterrupt):
+            tenure.LeaderElector(coordinator).run_if_leader("job", action)
+        eventually(functools.partial(is_free, coordinator, "job"))
+        assert not is_free(coordinator, "wrapper")
+        assert not is_free(coordinator, "action")
