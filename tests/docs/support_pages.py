@@ -12,6 +12,7 @@ PRINTED: dict[str, dict[str, list[str]]] = {
         "thread": ["done", "done"],
         "group": ["slots 0 1", "a third: None", "leaders 2 free 0"],
         "latch": ["starting scheduler", "stopping scheduler", "leader: False"],
+        "interrupted": ["the next call: None"],
     },
     "events": {
         "watch": ["nightly/report granted", "nightly/report completed"],
