@@ -60,6 +60,6 @@ def _text_of(part: ast.expr) -> str:
 
 
 def hints() -> set[str]:
-    """Return each command that a function prints, as ``module.function: outline``."""
+    """Return the outline of each command that a message prints."""
     pattern = re.compile(rf"(?:{{program}}|'%s) ((?:{ANY_COMMAND})\b[^'\n]*)")
-    return {f"{place}: {outline(command)}" for place, text in strings() for command in pattern.findall(text)}
+    return {outline(command) for _, text in strings() for command in pattern.findall(text)}

@@ -52,7 +52,7 @@ class Operator:
             extra: options that the message or the command itself asks for, such as ``--yes``.
             blanks: values for placeholders. ``HOST_PORT`` fills in ``HOST:PORT``.
         """
-        wanted = hint.partition(": ")[2].split()
+        wanted = hint.split()
         found = [each for each in commands_in(text) if outline(each).split()[: len(wanted)] == wanted]
         assert found, f"no '{hint}' in {text}"
         words = [blanks.get(word.replace(":", "_"), word) for word in shlex.split(found[0])]

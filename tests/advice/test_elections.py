@@ -29,14 +29,14 @@ def test_leader_is_no_longer_needed(
     monkeypatch.setattr("tenure.health.elections.NO_WORKER_S", 0.0)
     with leading(shop, lambda: None):
         operator.sees("poller", "elections")
-    operator.follow("elections._abandoned: elections --forget", operator.sees("--forget"))
+    operator.follow("elections --forget", operator.sees("--forget"))
     operator.sees("no problems")
 
 
 def test_leader_is_overdue(shop: tenure.Coordinator, operator: Operator, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tenure.electors.reports.status.overdue_at", lambda *args: 1.0)
     with leading(shop, lambda: None):
-        assert shop.node_id in operator.follow("elections._overdue_advice: leases --history", operator.sees("overdue"))
+        assert shop.node_id in operator.follow("leases --history", operator.sees("overdue"))
 
 
 def test_leader_keeps_changing(shop: tenure.Coordinator, operator: Operator, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -46,7 +46,7 @@ def test_leader_keeps_changing(shop: tenure.Coordinator, operator: Operator, mon
         for _ in range(2):
             terms.get(timeout=WITHIN_S)
             operator.run("revoke poller")
-        assert shop.node_id in operator.follow("elections._flapping: leases --history", operator.sees("flapping"))
+        assert shop.node_id in operator.follow("leases --history", operator.sees("flapping"))
 
 
 @pytest.mark.parametrize("noticed_by", ["health", "step-down"])
@@ -60,10 +60,10 @@ def test_leader_hangs(
         advice = operator.sees("hung")
         with leading(other, moved.set):
             if noticed_by == "health":
-                operator.follow("watchdog._describe: revoke", advice)
+                operator.follow("revoke", advice)
             else:
                 advice = operator.sees("still holds", "step-down poller --wait 1")
-                operator.follow("step_down._wait_for_successor: revoke", advice)
+                operator.follow("revoke", advice)
             assert moved.wait(WITHIN_S)
         wakes.set()
 
@@ -75,5 +75,5 @@ def test_nobody_takes_over(shop: tenure.Coordinator, operator: Operator, credent
         eventually(lambda: latch.is_leader, WITHIN_S)
         standby = ElectionReporter(other, "poller", "latch", tenure.ElectionOptions())
         advice = operator.sees("nobody has taken over", "step-down poller --wait 4 --for 600")
-        assert "frozen" in operator.follow("step_down._wait_for_successor: elections", advice)
+        assert "frozen" in operator.follow("elections", advice)
         standby.leave()

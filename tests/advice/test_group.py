@@ -65,14 +65,14 @@ def test_lost_majority(group: Group, operator: Operator) -> None:
     group.write()
     group.fleet.kill(*lost)
     status = operator.sees("get advice", "status")
-    assert "tenure recover" in operator.follow("status.execute: doctor", status, "--timeout 2", 1)
+    assert "tenure recover" in operator.follow("doctor", status, "--timeout 2", 1)
     advice = operator.sees("tenure recover")
-    assert "again with --yes" in operator.follow("backend._recovery: recover --connect", advice)
-    recovered = operator.follow("backend._recovery: recover --connect", advice, "--yes")
+    assert "again with --yes" in operator.follow("recover --connect", advice)
+    recovered = operator.follow("recover --connect", advice, "--yes")
     assert group.has_the_record(survivor)
 
-    shown = operator.follow("recover_running.incident_notice: incident", recovered, "", 1)
-    operator.follow("incident._show: incident --restored-to", shown, "--yes")
+    shown = operator.follow("incident", recovered, "", 1)
+    operator.follow("incident --restored-to", shown, "--yes")
     group.managed(*group.addresses[3:])
     operator.sees("no problems")
 
@@ -84,10 +84,10 @@ def test_recovery_without_records(group: Group, operator: Operator) -> None:
     group.fleet.running[survivor].records.delete("key")
     eventually(lambda: not any(each.lag for each in group.fleet.running[survivor].members.list()), WITHIN_S)
     group.fleet.kill(*lost)
-    operator.follow("backend._recovery: recover --connect", operator.sees("tenure recover"), "--yes")
+    operator.follow("recover --connect", operator.sees("tenure recover"), "--yes")
     advice = operator.sees("tenure incident")
     assert "is held" not in advice
-    operator.follow("recovery._advice: incident --restored-to", advice, "--yes")
+    operator.follow("incident --restored-to", advice, "--yes")
     assert "no incident" in operator.run("incident")
 
 
@@ -103,7 +103,7 @@ def test_interrupted_recovery(group: Group, operator: Operator, monkeypatch: pyt
     with monkeypatch.context() as patch:
         patch.setattr(Recovery, "_await", interrupt)
         operator.run("recover --yes", 69)
-    operator.follow("succession.decide: recover", operator.sees("has not finished", "status"), "--yes")
+    operator.follow("recover", operator.sees("has not finished", "status"), "--yes")
     assert group.has_the_record(survivor)
 
 
@@ -117,19 +117,19 @@ def test_new_replica_finds_only_a_spare(group: Group, operator: Operator) -> Non
     group.fleet.kill(*voters)
     group.managed(newcomer)
     waiting = operator.sees("tenure health", "status")
-    assert "no_quorum" in operator.follow("forming._leaderless: health", waiting, "", 1)
+    assert "no_quorum" in operator.follow("health", waiting, "", 1)
 
 
 def test_all_data_is_lost(group: Group, operator: Operator) -> None:
     group.managed(group.addresses[0], cluster_id="ab" * 16)
     advice = operator.sees("--empty")
-    operator.follow("backend._recovery: recover --connect --empty --longest-lease", advice, "--yes", SECONDS="600")
-    assert "grace period" in operator.follow("jobs._list: health", operator.run("jobs list", 1), "", 1)
+    operator.follow("recover --connect --empty --longest-lease", advice, "--yes", SECONDS="600")
+    assert "grace period" in operator.follow("health", operator.run("jobs list", 1), "", 1)
 
 
 def test_group_has_never_formed(group: Group, operator: Operator) -> None:
     group.managed(group.addresses[0])
-    assert "is waiting" in operator.follow("recover._check: status", operator.run("recover", 2), "", 69)
+    assert "is waiting" in operator.follow("status", operator.run("recover", 2), "", 69)
 
 
 def test_backup_is_restored(group: Group, shop: tenure.Coordinator, operator: Operator, tmp_path: Path) -> None:
@@ -139,7 +139,7 @@ def test_backup_is_restored(group: Group, shop: tenure.Coordinator, operator: Op
     operator.variables["TENURE_DISCOVER"] = named(address)
     shown = operator.run(f"snapshot restore {tmp_path}/backup --listen {address} --data-dir {tmp_path / address}")
     group.managed(address)
-    operator.follow("snapshot._restore_for_recovery: recover --discover --yes", shown)
+    operator.follow("recover --discover --yes", shown)
     assert group.has_the_record(address)
 
 
@@ -147,8 +147,8 @@ def test_status_answers_questions_about_a_working_group(shop: tenure.Coordinator
     with pytest.raises(tenure.UsageError) as caught:
         tenure.join(f"{HOST}:1", single=True, cluster_id="shop")
     cluster_id = shop.status().cluster_id
-    assert cluster_id in operator.follow("config.parse_cluster_id: status", str(caught.value))
-    assert cluster_id in operator.follow("recover.find_survivors: status", operator.run("recover", 2))
+    assert cluster_id in operator.follow("status", str(caught.value))
+    assert cluster_id in operator.follow("status", operator.run("recover", 2))
 
 
 def test_static_group_becomes_managed(
@@ -159,11 +159,11 @@ def test_static_group_becomes_managed(
     for address in (second, third):
         group.managed(address, advertise=named(address))
     logged = operator.sees("replica.settings_differ", lambda: caplog.text)
-    operator.follow("backend._static_group: members resize", operator.sees("static_group"))
+    operator.follow("members resize", operator.sees("static_group"))
     group.fleet.await_voters(*map(named, (first, second, third)))
     refused = operator.run(f"members add {group.addresses[3]}", None)
-    assert "keep 5" in operator.follow("manager.change_members: members resize", refused, N="5")
-    operator.follow("replica._log_difference: members resize", logged, N="3")
+    assert "keep 5" in operator.follow("members resize", refused, N="5")
+    operator.follow("members resize", logged, N="3")
     operator.sees("no problems")
 
 
@@ -178,17 +178,17 @@ def test_members_of_a_static_group_are_lost(group: Group, operator: Operator, mo
     advice = operator.sees(f"members remove {named(third)}")
     (advice,) = [line for line in advice.splitlines() if f"members remove {named(third)}" in line]
     assert advice.index("members remove") < advice.index("members add"), "operations.md removes a dead node first"
-    operator.follow("backend._missing_message: members remove", advice)
+    operator.follow("members remove", advice)
     group.static(new, peers=[first, second])
-    operator.follow("backend._missing_message: members add", advice, HOST_PORT=named(new))
+    operator.follow("members add", advice, HOST_PORT=named(new))
     operator.sees("no problems")
 
     group.fleet.kill(second, new)
-    recovered = operator.follow("backend._recovery: recover --connect", operator.sees("tenure recover"), "--yes")
+    recovered = operator.follow("recover --connect", operator.sees("tenure recover"), "--yes")
     group.static(second, peers=[first, second, new])
-    operator.follow("recover_running._recover: members add --connect", recovered)
+    operator.follow("members add --connect", recovered)
     assert group.has_the_record(second)
-    operator.follow("checks._number_of_members: members remove", operator.run("doctor", 1), HOST_PORT=named(second))
+    operator.follow("members remove", operator.run("doctor", 1), HOST_PORT=named(second))
     group.fleet.await_voters(named(first))
 
 
@@ -204,6 +204,6 @@ def test_stopped_node_is_recovered(
     shown = operator.run(f"recover {where} --data-dir {tmp_path / first} --save {tmp_path}/backup --yes")
     for address in others:
         directory = f"--data-dir {tmp_path / address}"
-        operator.follow("recover._report: snapshot restore --listen --peers", shown, directory, ADDRESS=named(address))
+        operator.follow("snapshot restore --listen --peers", shown, directory, ADDRESS=named(address))
     group.static(*peers, peers=peers)
     assert group.has_the_record(others[0])

@@ -8,9 +8,6 @@ from pathlib import Path
 from tests.advice.hints import ANY_COMMAND, hints, strings
 from tests.advice.support import Operator
 
-# Real replicas pass through these states in a moment, while their group elects its first leader.
-TOO_BRIEF = {"forming._disagreement: health", "succession._missing_data: health"}
-
 
 def test_no_hint_has_a_fixed_program_name_or_none() -> None:
     """``program()`` names the command that knows the application's backend, such as ``manage.py tenure``."""
@@ -24,9 +21,9 @@ def test_no_hint_has_a_fixed_program_name_or_none() -> None:
 def test_every_hint_is_followed_by_a_test() -> None:
     sources = "".join(path.read_text() for path in Path(__file__).parent.glob("test_*.py"))
     followed = set(re.findall(r'\.follow\(\s*"([^"]+)"', sources))
-    assert {hint for hint in hints() if not hint.endswith("--help")} == followed | TOO_BRIEF
+    assert {hint for hint in hints() if not hint.endswith("--help")} == followed
 
 
 def test_every_help_that_a_hint_refers_to_exists(operator: Operator) -> None:
-    for command in sorted({hint.partition(": ")[2] for hint in hints() if hint.endswith("--help")}):
+    for command in sorted(hint for hint in hints() if hint.endswith("--help")):
         assert f"tenure {command.removesuffix('--help')}" in operator.run(command)

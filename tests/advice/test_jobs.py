@@ -27,8 +27,8 @@ def today_ms() -> int:
 
 def test_job_is_misspelt(shop: tenure.Coordinator, operator: Operator) -> None:
     tenure.job(shop, "mail")(lambda run: None).run("a")
-    assert "mail" in operator.follow("api._unknown: jobs list", operator.run("jobs pause mial", 2))
-    assert "mail" in operator.follow("job_runs.not_registered: jobs list", operator.run("jobs retry mial --failed", 2))
+    assert "mail" in operator.follow("jobs list", operator.run("jobs pause mial", 2))
+    assert "mail" in operator.follow("jobs list", operator.run("jobs retry mial --failed", 2))
 
 
 def test_runs_have_failed(
@@ -39,13 +39,13 @@ def test_runs_have_failed(
     job = tenure.job(shop, "mail", max_attempts=1)(lambda run: 1 / 0)
     for id in ("first", "second"):
         job.run(id)
-    listed = operator.follow("logs.add: jobs list", operator.sees("job.log_limited", lambda: caplog.text), "", 1)
+    listed = operator.follow("jobs list", operator.sees("job.log_limited", lambda: caplog.text), "", 1)
     assert "2 failed" in listed
-    assert "second" in operator.follow("jobs._runs_table: jobs list", listed, "", 1, JOB="mail")
-    assert "ZeroDivisionError" in operator.follow("jobs._show_job: jobs failures", operator.run("jobs show mail"))
+    assert "second" in operator.follow("jobs list", listed, "", 1, JOB="mail")
+    assert "ZeroDivisionError" in operator.follow("jobs failures", operator.run("jobs show mail"))
     for selection in ("--failed", "--prefix sec"):
         question = operator.run(f"jobs cancel mail {selection}", 2)
-        assert "second" in operator.follow("job_runs.cancel: jobs list", question, "", 1)
+        assert "second" in operator.follow("jobs list", question, "", 1)
 
 
 @pytest.mark.shows("S9")
@@ -65,7 +65,7 @@ def test_command_for_the_children_of_a_second_attempt_lists_one_night_or_says_th
     with mails:
         eventually(lambda: all(shop.jobs.run("mails", day).state == "done" for day in days), WITHIN_S)
     shown = operator.run("jobs show mails tuesday")
-    listed = operator.follow("jobs._children_text: jobs list --state", shown, "", None)
+    listed = operator.follow("jobs list --state", shown, "", None)
     is_exact = id_format.startswith("{day}")
     assert listed.count("tuesday") == 2
     assert ("monday" in listed, "also cover 2 runs" in shown) == (not is_exact, not is_exact)
@@ -85,9 +85,9 @@ def test_lists_pile_up_behind_a_paused_job(
         parent.run(next(numbers))
         return operator.run("jobs list", None)
 
-    operator.follow("health._piling_up: jobs pause", operator.sees("keeps submitting", health_after_another_list))
+    operator.follow("jobs pause", operator.sees("keeps submitting", health_after_another_list))
     assert "keeps submitting" not in operator.run("jobs list", None)
-    assert "0:ada" in operator.follow("jobs._children_text: jobs list --state", operator.run("jobs show mails 0"))
+    assert "0:ada" in operator.follow("jobs list --state", operator.run("jobs show mails 0"))
     assert "mial" in operator.run("jobs resume mail mial", 2)
     assert shop.jobs.state("mail").paused
 
@@ -95,12 +95,12 @@ def test_lists_pile_up_behind_a_paused_job(
 def test_runs_are_in_doubt(shop: tenure.Coordinator, operator: Operator) -> None:
     job = tenure.job(shop, "mail", max_attempts=1)(lambda run: run.step("send", lambda key: 1 / 0))
     job.run("a")
-    operator.follow("health._in_doubt: jobs resolve", operator.sees("in_doubt"), "--done")
+    operator.follow("jobs resolve", operator.sees("in_doubt"), "--done")
     job.run("b")
-    shown = operator.follow("job_runs.resolve: jobs show", operator.run("jobs resolve mail b --not-done", 2), ID="b")
-    operator.follow("jobs._show: jobs resolve", shown, "--done")
+    shown = operator.follow("jobs show", operator.run("jobs resolve mail b --not-done", 2), ID="b")
+    operator.follow("jobs resolve", shown, "--done")
     assert [job.run(id).state for id in "abc"] == ["done", "done", "in_doubt"]
-    assert "send" in operator.follow("job_runs.cancel: jobs show", operator.run("jobs cancel mail c"))
+    assert "send" in operator.follow("jobs show", operator.run("jobs cancel mail c"))
 
 
 def test_result_could_not_be_stored(shop: tenure.Coordinator, operator: Operator) -> None:
@@ -110,9 +110,9 @@ def test_result_could_not_be_stored(shop: tenure.Coordinator, operator: Operator
         shop.jobs.retry("mail", id)
         assert job.run(id).state == "failed"
     error = shop.jobs.run("mail", "a").error or ""
-    operator.follow("placeholder.permanent: jobs resolve --step --done --result", error, JOB="mail", ID="a", JSON='"x"')
+    operator.follow("jobs resolve --step --done --result", error, JOB="mail", ID="a", JSON='"x"')
     last_line = operator.run("jobs show mail b").splitlines()[-1]
-    operator.follow("jobs._show: jobs resolve --step --done --result", last_line, JSON='"x"')
+    operator.follow("jobs resolve --step --done --result", last_line, JSON='"x"')
     assert [job.run(id).state for id in "ab"] == ["done", "done"]
 
 
@@ -126,15 +126,15 @@ def test_writes_were_lost(shop: tenure.Coordinator, operator: Operator, caplog: 
         with pytest.raises(tenure.CoordinationError) as outdated:
             shop.jobs.answer_incident("nothing_lost", id=1)
         for shown in (
-            operator.follow("recovery._changed: incident", str(outdated.value), "", 1),
-            operator.follow("recovery._advice: incident", operator.sees("incident"), "", 1),
-            operator.follow("logs.log_incident: incident", operator.sees("job.incident", lambda: caplog.text), "", 1),
+            operator.follow("incident", str(outdated.value), "", 1),
+            operator.follow("incident", operator.sees("incident"), "", 1),
+            operator.follow("incident", operator.sees("job.incident", lambda: caplog.text), "", 1),
         ):
             assert "--restored-to" in shown
         declare_restore(shop.jobs)
         advice = operator.sees("--incident")
-        operator.follow("health._in_doubt: jobs resolve --done", advice, ID="a")
-        operator.follow("health._in_doubt: jobs resolve --incident --not-done", advice, "--yes")
+        operator.follow("jobs resolve --done", advice, ID="a")
+        operator.follow("jobs resolve --incident --not-done", advice, "--yes")
         eventually(lambda: not list(shop.jobs.runs("mail")), WITHIN_S)
     assert sent == ["b"]
 
@@ -158,8 +158,8 @@ def test_advice_after_a_restore_repeats_no_later_step(shop: tenure.Coordinator, 
         for step in ("charge", "mail"):
             eventually(lambda step=step: doubts() == {"finished": step, "new": "charge"}, WITHIN_S)  # type: ignore[misc]
             advice = operator.sees("in doubt at its next step, so check again")
-            operator.follow("health._in_doubt: jobs resolve --done", advice, ID="finished")
-        operator.follow("health._in_doubt: jobs resolve --incident --not-done", advice, "--yes")
+            operator.follow("jobs resolve --done", advice, ID="finished")
+        operator.follow("jobs resolve --incident --not-done", advice, "--yes")
         eventually(lambda: not list(shop.jobs.runs("order")), WITHIN_S)
     assert calls == [("new", "charge"), ("new", "mail")]
 
@@ -177,17 +177,17 @@ def test_times_were_skipped(shop: tenure.Coordinator, operator: Operator) -> Non
     with tenure.job(shop, "report", cron="0 0 * * *", max_attempts=1)(report):
         advice = operator.sees("skipped")
         refused = operator.run("jobs run report --due 2001-01-01T00:00:00Z", 2)
-        assert "missed" in operator.follow("backfill._check_skipped: jobs show", refused)
-        requested = operator.follow("health._skipped: jobs run --due", advice)
-        assert "report" in operator.follow("job_runs._report_request: jobs show", requested)
-        operator.follow("api.submit: jobs run --due", operator.run(f"jobs submit report {second} --yes", 2))
+        assert "missed" in operator.follow("jobs show", refused)
+        requested = operator.follow("jobs run --due", advice)
+        assert "report" in operator.follow("jobs show", requested)
+        operator.follow("jobs run --due", operator.run(f"jobs submit report {second} --yes", 2))
         question = operator.run("jobs run report", 2)
-        operator.follow("job_runs._confirm_extra_run: jobs run --due", question, TIME=third)
+        operator.follow("jobs run --due", question, TIME=third)
         eventually(lambda: list(shop.jobs.runs("report", state="failed")), WITHIN_S)
         broken.clear()
-        operator.follow("job_runs._confirm_extra_run: jobs retry", question, ID=third)
+        operator.follow("jobs retry", question, ID=third)
         eventually(lambda: {shop.jobs.run("report", id).state for id in (first, second, third)} == {"done"}, WITHIN_S)
-        operator.follow("health._skipped: jobs dismiss --only", advice)
+        operator.follow("jobs dismiss --only", advice)
         operator.sees("no problems")
 
 
@@ -198,6 +198,6 @@ def test_clock_was_ahead(shop: tenure.Coordinator, operator: Operator) -> None:
     with tenure.scheduled(shop, "report", every=1)(due.append):
         advice = operator.sees("stop the job's workers")
     eventually(lambda: not shop.jobs.state("report").workers, WITHIN_S)
-    operator.follow("health._clock_ahead: jobs forget", advice)
+    operator.follow("jobs forget", advice)
     with tenure.scheduled(shop, "report", every=1)(due.append):
         eventually(lambda: due, WITHIN_S)

@@ -23,8 +23,8 @@ def redis(operator: Operator) -> Iterator[Redis]:
 @pytest.mark.usefixtures("redis")
 def test_doctor_finds_a_new_store(operator: Operator) -> None:
     refused = operator.run("status", 2)
-    operator.follow("main._dispatch: leases", refused)
-    operator.follow("doctor._check_health: init", operator.follow("main._dispatch: doctor", refused, "", None))
+    operator.follow("leases", refused)
+    operator.follow("init", operator.follow("doctor", refused, "", None))
     assert operator.run("health") == "no problems\n"
 
 
@@ -38,7 +38,7 @@ def test_lock_waits_for_a_new_store(operator: Operator) -> None:
                 coordinator.acquire("work", timeout=0.2)
             return str(caught.value)
 
-        operator.follow("holding._wait_for_grace: init", operator.sees("grace period", refusal))
+        operator.follow("init", operator.sees("grace period", refusal))
         assert coordinator.acquire("work", timeout=WITHIN_S) is not None
 
 
@@ -46,11 +46,11 @@ def test_lock_waits_for_a_new_store(operator: Operator) -> None:
 def test_grace_period_is_changed_and_the_store_restarts(redis: Redis, operator: Operator) -> None:
     operator.run("init")
     operator.variables["TENURE_CONNECT"] = f"{redis.url}?grace=4"
-    operator.follow("grace._edit: init", operator.run("health", 2))
+    operator.follow("init", operator.run("health", 2))
     operator.run("health")
     redis.stop()
     redis.start()
-    assert "Held so far" in operator.follow("backend._recovering: incident", operator.sees("recovering"), "", 1)
+    assert "Held so far" in operator.follow("incident", operator.sees("recovering"), "", 1)
 
 
 @pytest.mark.campaign
@@ -61,10 +61,10 @@ def test_tables_are_published_and_then_dropped(operator: Operator, caplog: pytes
         server.run(url, "CREATE PUBLICATION everything FOR ALL TABLES")
         with tenure.connect(operator.variables["TENURE_CONNECT"]) as coordinator:
             logged = operator.sees("store.tables_published", lambda: caplog.text)
-            server.run(subscriber, operator.follow("postgresql.open: init --print", logged))
+            server.run(subscriber, operator.follow("init --print", logged))
             coordinator.records.put("key", b"", timeout=WITHIN_S)
             server.run(url, "DROP SCHEMA tenure CASCADE")
             with pytest.raises(tenure.Unavailable) as caught:
                 coordinator.acquire("work", timeout=4)
-            operator.follow("postgresql._run: init", str(caught.value))
+            operator.follow("init", str(caught.value))
             assert coordinator.acquire("work", timeout=WITHIN_S) is not None
