@@ -69,23 +69,44 @@ def test_every_command_is_documented() -> None:
     )
 
 
-def logged_events() -> set[str]:
-    """Return the names of all events that the source code logs."""
+def logged_events(*, with_debug: bool) -> set[str]:
+    """Return the names of the events that the source code logs. A level that is chosen at runtime counts as INFO."""
     every = [node for name in files("cluster", "src") for node in nodes(name)]
+    calls = [node for node in every if isinstance(node, ast.Call) and node.args]
+    if not with_debug:
+        left_out = {node for call in calls if _is_debug(call) for node in ast.walk(call)}
+        every = [node for node in every if node not in left_out]
+        calls = [call for call in calls if call not in left_out]
     texts = [node.value for node in every if isinstance(node, ast.Constant) and isinstance(node.value, str)]
-    logged = [node.args[0] for node in every if isinstance(node, ast.Call) and node.args and _name(node.func) in LEVELS]
+    logged = [call.args[0] for call in calls if _name(call.func) in LEVELS]
     # The events of the leadership loop begin with the kind of election.
     found = [EVENT_AND_FIELD.match(re.sub(r"^%s\.(?=\w+ name=)", "leader.", text)) for text in texts]
     found += [EVENT.match(str(text.value)) for text in logged if isinstance(text, ast.Constant)]
     return {event[1] for event in found if event}
 
 
+def _is_debug(call: ast.Call) -> bool:
+    if _name(call.func) == "log":
+        return _name(call.args[0]) == "DEBUG"
+    return _name(call.func) == "debug"
+
+
 def _name(function: ast.expr) -> str:
     return function.attr if isinstance(function, ast.Attribute) else ""
 
 
-def test_log_events_page_lists_exactly_the_logged_events() -> None:
-    explained = {event for cells in rows("docs/log-events.md") for event in re.findall(r"`([^`]+)`", cells[0])}
-    logged = logged_events()
+def explained_events() -> set[str]:
+    listed = {event for cells in rows("docs/log-events.md") for event in re.findall(r"`([^`]+)`", cells[0])}
+    return listed - {"run.…"}
+
+
+def test_log_events_page_lists_every_event_at_level_info_and_above() -> None:
+    logged = logged_events(with_debug=False)
     assert len(logged) > 80
-    assert explained - {"run.…"} == logged | COMPOSED
+    missing = sorted((logged | COMPOSED) - explained_events())
+    assert not missing, "add these to docs/log-events.md"
+
+
+def test_log_events_page_lists_no_event_that_is_never_logged() -> None:
+    stale = sorted(explained_events() - logged_events(with_debug=True) - COMPOSED)
+    assert not stale, "remove these from docs/log-events.md"
