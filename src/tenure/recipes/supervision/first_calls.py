@@ -1,7 +1,11 @@
 """Decides when one process writes and deletes the records of ``reports/unfinished_keys.py``.
 
-Most first calls end within moments, and cost no request. One that lasts is recorded while it runs. That is too late for
-a call that kills at once, so after repeated crashes, and for a key that has a record already, it is recorded before.
+A key's *first call* is the first one after this process has acquired the key's lease. If that call kills the process,
+only a record that was written earlier can tell the health check which key was running.
+
+Most first calls end within moments, and are never recorded, so they cost no request. A first call that lasts ``SLOW_S``
+is recorded while it runs. That is too late for a call that kills its process at once. So a call is recorded before it
+begins if the supervisor's processes have crashed repeatedly, or if its key already has a record.
 """
 
 from __future__ import annotations
@@ -28,11 +32,12 @@ from tenure.runtime.errors import CoordinationError
 
 # A first call is recorded once it has run for this long.
 SLOW_S: Final = 3.0
-# A process records at most this many slow calls at a time. The keys that are left out are recorded after the next
-# crash, when those around them have moved and succeeded.
+# A process records at most this many slow calls at a time, to limit the requests. If the key that kills the process is
+# left out, it gets its turn after a later crash, once the other keys have moved and succeeded.
 SLOW_CALLS_MAX: Final = 16
 DELETIONS_PER_STEP: Final = 100
-# A key that this process does not list counts as removed once nobody has held it for this long. Others may list it.
+# The record of a removed key is deleted. A key counts as removed if this process does not list it, and nobody has held
+# its lease for this long. The first condition is not enough, because during a rollout other processes may list it.
 REMOVED_S: Final = 45.0
 # No call and no refresh waits longer than this for one of these requests.
 TIMEOUT_S: Final = 2.0
@@ -93,7 +98,7 @@ class FirstCalls:
         """Record the calls that have become slow, and delete the records of ``finished`` and removed keys."""
         now = self._settings.now()
         slow = [key for key, call in self._unrecorded.items() if now - call.began >= SLOW_S]
-        # Keys that have been interrupted before go first.
+        # Keys that already have a record go first. They have been interrupted before, so they are the likeliest cause.
         slow.sort(key=lambda key: key not in self._stored)
         chosen = {key: self._unrecorded.pop(key) for key in slow[: SLOW_CALLS_MAX - len(self._slow)]}
         self._slow.update(chosen)

@@ -48,8 +48,9 @@ class KeyList:
     """Lists the keys in a task of its own, so that a function that hangs delays neither a takeover nor closing.
 
     Attributes:
-        keys: the values of the last successful listing by their text, or None before the first. It is only replaced
-            when the values change.
+        keys: the keys from the last successful listing, or None before the first. It maps each key's text, which names
+            its lease, to the value that the user listed. The mapping is only replaced when the keys change, so that
+            callers can detect a change with ``is``.
     """
 
     def __init__(self, settings: SupervisorSettings, source: KeySource, unserved: Unserved) -> None:

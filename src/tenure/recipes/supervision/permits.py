@@ -12,10 +12,15 @@ BATCH: Final = 25
 
 
 class Permits:
-    """A semaphore that lets new keys go first, and from which thousands can withdraw at once.
+    """A semaphore that limits how many keys are called at a time.
 
-    Keys that are due wait here, even if the number of permits is unlimited. In the event loop's own queue, they would
-    make each iteration take seconds, and the supervisor needs dozens of iterations to take over a key.
+    It differs from ``asyncio.Semaphore`` in three ways. A key that was just taken over can go to the front of the
+    queue. Cancelling a waiter takes constant time, so thousands can give up at once. And it admits waiters in batches
+    of ``BATCH``, between which the event loop runs its other tasks.
+
+    Because of the batches, keys that are due wait here even if the number of permits is unlimited. If thousands of
+    calls were ready to run at once, each iteration of the event loop would take seconds, and the supervisor needs
+    dozens of iterations to take over a key.
     """
 
     def __init__(self, free: float, clock: Callable[[], float]) -> None:

@@ -44,7 +44,10 @@ class ProcessList:
         self._published: dict[str, object] = {}
 
     async def publish(self, *, is_backing_off: bool, failing: Iterable[str]) -> None:
-        """Join, or change what the others see. Metadata cannot change, so that takes a new lease."""
+        """Join the list, or change what the others see of this process.
+
+        The metadata of a lease cannot be changed, so a change acquires a new lease and then releases the old one.
+        """
         metadata = {"member": self.id, "replica": self._replica, "aside": is_backing_off, "origin": self._origin}
         metadata["failing"] = " ".join(sorted(map(checksum, failing)))
         if self._lease is not None and self._lease.remaining() and metadata == self._published:
@@ -80,7 +83,11 @@ class ProcessList:
             self.members[str(said.get("member", holder.token))] = member
 
     async def read_expiries(self) -> tuple[list[float], list[float]]:
-        """Return when processes of this replica, and of any, vanished without leaving, on the coordinator's clock."""
+        """Return two lists of times at which processes crashed: those of this replica, and those of all replicas.
+
+        A crash is a lease in the process list that expired instead of being released. The times are on the
+        coordinator's monotonic clock.
+        """
         backend = self._coordinator._backend
         history = await self._coordinator.lease_history(self._name)
         backend_now = await backend_time(self._coordinator._requests("lease_history"))
@@ -91,7 +98,10 @@ class ProcessList:
         here: list[float] = []
         anywhere: list[float] = []
         for node_id, periods in by_node_id.items():
-            # A process that came back had only lost the backend. But a container may have had this process id before.
+            # For another node id, only its last lease counts. If it has taken a lease since an expiry, the process is
+            # alive, and had only lost its connection to the backend. This process's own node id is different, because
+            # this process has only just started. Earlier leases with that id belong to its predecessors, since a
+            # restarted container usually has the same host name and process id.
             crashes = _since_orderly_exit(periods) if node_id == self._node_id else periods[-1:]
             expiries = [each.until.timestamp() + offset for each in crashes if each.end == "expired" and each.until]
             anywhere += expiries
@@ -107,7 +117,7 @@ def _since_orderly_exit(periods: Sequence[LeasePeriod]) -> Sequence[LeasePeriod]
     """Return the periods of one node id, oldest first, that began after its last orderly exit."""
     start = 0
     for index, (period, successor) in enumerate(zip_longest(periods, periods[1:])):
-        # To publish other metadata, a process takes a new lease before it releases the old one.
+        # A release is no exit if the next lease had already begun. That is how ``publish`` changes the metadata.
         was_replaced = successor and successor.since and period.until and successor.since <= period.until
         if period.end == "released" and not was_replaced:
             start = index + 1
