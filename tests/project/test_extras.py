@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
 
 from tests.project.support_build import Built
 from tests.support.project_files import ROOT, read
@@ -83,3 +85,25 @@ def test_extra_works_alone(extra: str, versions: str, built: Built, tmp_path: Pa
         stand_in = ["moto[dynamodb]", "flask", "flask-cors"] if extra == "dynamodb" else []
         install(tmp_path, "--group", f"{ROOT}/pyproject.toml:test", *stand_in)
         succeed(python, "-m", "pytest", "-q", f"tests/stores/test_{extra}.py", "-k", EVERY_CALL, cwd=ROOT)
+
+
+def resolve_for_all_systems(directory: Path, wanted: list[str], *options: str) -> list[str]:
+    """Return the versions that a lock file would have for these requirements, without installing them."""
+    pytest.importorskip("uv")
+    (directory / "wanted.txt").write_text("\n".join(wanted))
+    command = (sys.executable, "-m", "uv", "pip", "compile", "--universal", "--no-header", "--no-annotate")
+    pythons = ("--python", sys.executable, "--python-version", "3.10")
+    return succeed(*command, *pythons, *options, "wanted.txt", cwd=directory).splitlines()
+
+
+@pytest.mark.shows("U18")
+@pytest.mark.parametrize("extra", ["", *EXTRAS])
+def test_project_with_the_newest_dependencies_can_add_tenure(extra: str, built: Built, tmp_path: Path) -> None:
+    names = [Requirement(each).name for each in requirements(built, extra)]
+    newest = resolve_for_all_systems(tmp_path, names, "--no-deps")
+    assert any(each.startswith("cryptography==") for each in newest)
+    # A release has a wheel for each system and Python version, and they all have the same requirements.
+    version = built.wheel.name.split("-")[1]
+    wheel = tmp_path / f"tenure-{version}-py3-none-any.whl"
+    shutil.copy(built.wheel, wheel)
+    resolve_for_all_systems(tmp_path, [*newest, f"tenure[{extra}] @ {wheel.as_uri()}"])
