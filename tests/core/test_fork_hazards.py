@@ -32,6 +32,7 @@ def hazards(directory: Path, *arguments: str) -> list[str]:
     return done.stdout.splitlines()
 
 
+@pytest.mark.shows("U19")
 @pytest.mark.parametrize("has_certificates", [False, pytest.param(True, marks=pytest.mark.campaign)])
 def test_raft_group(has_certificates: bool, tmp_path: Path) -> None:
     files = astuple(Authority(tmp_path).issue("node", HOST, "localhost")) if has_certificates else ()
