@@ -31,7 +31,9 @@ logger = logs.Logger(__name__)
 
 L = TypeVar("L")
 
-_entered: Final[ContextVar[LeaseGuard | None]] = ContextVar("tenure_lease_guard", default=None)
+# The reference is weak, because a task or timer that starts inside the block keeps a copy of the context. That copy
+# must not keep the lease alive, and with it a coordinator that the application no longer uses.
+_entered: Final[ContextVar[weakref.ref[LeaseGuard] | None]] = ContextVar("tenure_lease_guard", default=None)
 
 
 class LeaseGuard:
@@ -43,19 +45,19 @@ class LeaseGuard:
 
     def __init__(self) -> None:
         self._leases: list[LeaseBase] = []
-        self._outer: LeaseGuard | None = None
+        self._outer: weakref.ref[LeaseGuard] | None = None
         # The context variable alone is not enough, because a task that starts inside the block keeps a copy of it.
         self.is_receiving = False
 
     def __enter__(self) -> None:
-        self._outer = receiving_guard()
+        self._outer = _entered.get()
         self.is_receiving = True
-        _entered.set(self)
+        _entered.set(weakref.ref(self))
 
     def __exit__(self, kind: object, error: object, trace: object) -> None:
         self.is_receiving = False
         # The garbage collector can close a coroutine in another context, which may have a guard of its own.
-        if _entered.get() is self:
+        if _entered_guard() is self:
             _entered.set(self._outer)
 
     def add(self, lease: LeaseBase) -> None:
@@ -79,9 +81,14 @@ class LeaseGuard:
         release_all_soon(self._leases, outcome)
 
 
+def _entered_guard() -> LeaseGuard | None:
+    reference = _entered.get()
+    return None if reference is None else reference()
+
+
 def receiving_guard() -> LeaseGuard | None:
     """Return the guard in whose ``with`` block the caller runs, if there is one."""
-    guard = _entered.get()
+    guard = _entered_guard()
     if guard is not None and guard.is_receiving:
         return guard
     return None
