@@ -12,6 +12,7 @@ import tenure
 import tenure.types
 from tenure.cli.group.checks import CHECKS, GroupState
 from tenure.cluster.net.secrets import ROLES
+from tenure.cluster.platform import machine
 from tenure.cluster.protocol.status import NodeStatus, Report
 from tests.cli.support_cli import WITHIN_S
 from tests.cli.support_cli import tenure as command
@@ -135,13 +136,28 @@ def test_lease_that_may_not_survive_an_election_is_reported() -> None:
     assert finding.text.startswith("short: the lease time is shorter than 4 s")
 
 
+@pytest.mark.shows("U19")
+def test_nodes_that_share_a_machine_without_a_boot_id_are_reported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(machine, "_BOOT_ID", str(tmp_path / "missing"))
+    nodes = {}
+    for address, host in zip(ADDRESSES, ("mac-1", "mac-1", "mac-2"), strict=True):
+        monkeypatch.setattr(machine, "host_name", lambda host=host: host)
+        nodes[address] = HEALTHY._replace(machine=machine.describe()["machine"])
+    (finding,) = [finding for check in CHECKS for finding in check(GroupState(ADDRESSES, nodes, []))]
+    assert finding.text.startswith(f"{ADDRESSES[0]} and {ADDRESSES[1]} run on the same machine")
+
+
 def test_doctor_examines_a_real_group(tmp_path: Path) -> None:
     with NodeGroup(tmp_path) as group, tenure.connect(group.endpoints) as coordinator:
 
         def texts(status: int = 1) -> list[str]:
             result = command(["doctor", "--connect", group.endpoints, "--json"], tmp_path)
             assert result.returncode == status, result.stderr
-            return [finding["text"] for finding in json.loads(result.stdout)["findings"]]
+            findings = json.loads(result.stdout)["findings"]
+            # The nodes cannot raise their limit on open files after ``ulimit -n``.
+            return [each["text"] for each in findings if "file descriptors" not in each["text"]]
 
         # After any pause, a healthy group briefly reports no quorum.
         same = "run on the same machine, so they can fail together"
