@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import resource
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -26,7 +27,16 @@ def stack() -> Iterator[ExitStack]:
         yield made
 
 
-@pytest.mark.shows("L8")
+@pytest.fixture
+def usual_limit_on_open_files() -> Iterator[None]:
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (min(soft, 1024), hard))
+    yield
+    resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+
+
+@pytest.mark.shows("L8", "U20")
+@pytest.mark.usefixtures("usual_limit_on_open_files")
 @pytest.mark.parametrize("odd", [pytest.param("extra", marks=pytest.mark.quick), "stale"])
 def test_commands_describe_a_static_group_through_a_node_that_is_no_member(
     tmp_path: Path, stack: ExitStack, odd: str
