@@ -7,7 +7,8 @@ import os
 import threading
 import time
 from contextlib import suppress
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from http.server import BaseHTTPRequestHandler
+from socketserver import ThreadingTCPServer
 from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 
@@ -77,12 +78,13 @@ class Receiver(BaseHTTPRequestHandler):
 
 def show():
     with (
-        ThreadingHTTPServer(("127.0.0.1", 0), Receiver) as server,
+        ThreadingTCPServer(("127.0.0.1", 0), Receiver) as server,
         three_workers(SCHEMA) as workers,
         tenure.connect() as coordinator,
     ):
         threading.Thread(target=server.serve_forever, daemon=True).start()
-        insert, site = "INSERT INTO webhooks (url, body) VALUES (?, ?)", f"http://127.0.0.1:{server.server_port}"
+        insert = "INSERT INTO webhooks (url, body) VALUES (?, ?)"
+        site = f"http://127.0.0.1:{server.server_address[1]}"
         # A real application would insert each row in the transaction that creates the order.
         for order in range(30):
             sql(insert, f"{site}/shop", f"order {order}")

@@ -7,6 +7,7 @@ import json
 import os
 import re
 import signal
+import socket
 import sqlite3
 import subprocess
 from contextlib import closing
@@ -15,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from tenure import connect
-from tenure.cli.demo.service import ChargeRequest, Count, count
+from tenure.cli.demo.service import ChargeRequest, Count, PaymentService, count
 from tests.cli.support_cli import start, tenure
 from tests.support import eventually
 
@@ -39,6 +40,14 @@ def test_service_counts_duplicate_and_missed_charges() -> None:
         for customer, key in ((1, "a"), (1, "a"), (2, "b"), (2, "c"), (4, "d"))
     ]
     assert count(calls, 5) == Count(once=2, twice=1, missed=2, repeats=1)
+
+
+@pytest.mark.quick
+@pytest.mark.shows("U20")
+def test_service_starts_without_a_reverse_lookup(monkeypatch: pytest.MonkeyPatch) -> None:
+    for lookup in ("getfqdn", "gethostbyaddr", "getnameinfo"):
+        monkeypatch.setattr(socket, lookup, lambda *arguments: pytest.fail(f"looked up {arguments}"))
+    PaymentService("worker-1", after=1).close()
 
 
 def test_every_customer_is_charged_once_after_the_leader_is_killed(tmp_path: Path, scratch: dict[str, str]) -> None:

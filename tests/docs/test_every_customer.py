@@ -7,7 +7,8 @@ import sys
 import threading
 from datetime import timedelta
 from email.message import EmailMessage
-from http.server import BaseHTTPRequestHandler, HTTPServer
+from http.server import BaseHTTPRequestHandler
+from socketserver import TCPServer
 from types import ModuleType
 from typing import Any
 from unittest import mock
@@ -67,8 +68,8 @@ def test_letter_is_only_repeated_if_the_service_has_refused_it(monkeypatch: pyte
         return driver.coordinator.jobs.run("letter", customer).state
 
     monkeypatch.setenv("no_proxy", "*")
-    with HTTPServer(("127.0.0.1", 0), Letters) as server, tenure.local() as coordinator:
-        url = f"http://127.0.0.1:{server.server_port}"
+    with TCPServer(("127.0.0.1", 0), Letters) as server, tenure.local() as coordinator:
+        url = f"http://127.0.0.1:{server.server_address[1]}"
         monkeypatch.setitem(sys.modules, "shop", mock.Mock(LETTERS_URL=url, coordinator=coordinator))
         program: dict[str, Any] = {}
         exec(examples("docs/jobs/every-customer.md")["once"], program)

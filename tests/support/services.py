@@ -11,7 +11,8 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from email import message_from_bytes
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from http.server import BaseHTTPRequestHandler
+from socketserver import ThreadingTCPServer
 from typing import Any, Literal, NamedTuple
 from urllib.parse import parse_qsl, urlsplit
 
@@ -27,7 +28,7 @@ stripe.api_key, stripe.api_base, stripe.enable_telemetry = "sk_test_example", os
 CARD = "pm_card"
 
 
-class StripeServer(ThreadingHTTPServer):
+class StripeServer(ThreadingTCPServer):
     """A fake Stripe API that creates and lists payments, and gives the same answer to a repeated idempotency key.
 
     Attributes:
@@ -43,6 +44,7 @@ class StripeServer(ThreadingHTTPServer):
             happens.
     """
 
+    daemon_threads = True
     request_queue_size = 128
 
     def __init__(self) -> None:
@@ -184,7 +186,7 @@ def running_stripe() -> Iterator[StripeServer]:
 
 def stripe_variables(server: StripeServer) -> dict[str, str]:
     """The environment for a program that contains ``CONFIGURE_STRIPE``."""
-    return {"STRIPE_API_BASE": f"http://127.0.0.1:{server.server_port}", "no_proxy": "127.0.0.1"}
+    return {"STRIPE_API_BASE": f"http://127.0.0.1:{server.server_address[1]}", "no_proxy": "127.0.0.1"}
 
 
 class ReceivedMail(NamedTuple):
