@@ -10,11 +10,17 @@ from posix.types cimport off_t
 
 cdef extern from *:
     """
+    #include <errno.h>
     #include <fcntl.h>
     #include <unistd.h>
-    /* On macOS, fsync leaves the data in the drive's cache, so use F_FULLFSYNC. */
+    /* On macOS, fsync leaves the data in the drive's cache, so use F_FULLFSYNC if the file system supports it.
+       Any other error is final, because fsync could report success for data that the failed call has lost. */
     #ifdef F_FULLFSYNC
-    static int flush_to_disk(int fd) { return fcntl(fd, F_FULLFSYNC); }
+    static int flush_to_disk(int fd) {
+        if (fcntl(fd, F_FULLFSYNC) != -1) return 0;
+        int is_unsupported = errno == ENOTSUP || errno == EOPNOTSUPP || errno == ENOTTY || errno == EINVAL;
+        return is_unsupported ? fsync(fd) : -1;
+    }
     #else
     static int flush_to_disk(int fd) { return fdatasync(fd); }
     #endif
