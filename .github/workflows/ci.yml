@@ -42,6 +42,9 @@ jobs:
       # So does the cancellation of a coroutine.
       - run: tox -e py --skip-pkg-install -- --tier full tests/docs/printed/test_asyncio_forms.py
         if: github.event_name != 'pull_request' && runner.os == 'Linux'
+      # The demo is the first thing that a user runs. On Linux, the full tier runs it.
+      - run: .tox/py/bin/python -m tenure demo
+        if: runner.os == 'macOS'
 
   full:
     if: github.event_name != 'pull_request'
