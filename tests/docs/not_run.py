@@ -5,7 +5,7 @@ NOT_RUN = {
     "needs the network or a compiler; .ci/run, tox and tests/project run equivalent commands": (
         "python -m venv .venv ",
         "python -m pip install ",
-        "pip install '.[",
+        "pip install '",
         "python3 -m venv /opt/shop/venv ",
         "tox -e constraints",
         "tox --recreate",
