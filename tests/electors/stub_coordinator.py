@@ -163,7 +163,7 @@ class StubCoordinator:
         return SimpleNamespace(leader=None if holder is None else SimpleNamespace(node_id=holder.node_id))
 
     def grant(self, kind: type[Any], name: str, options: dict[str, Any]) -> Any:
-        guard = receiving_guard()
+        guard = receiving_guard(name)
         self.acquired.append(options)
         if name in self.held:
             return None

@@ -26,18 +26,21 @@ def test_elector_calls_a_mock_that_checks_the_signature(tenure_fake: FakeCoordin
 
 
 @pytest.mark.parametrize("kind", [tenure.LeaderElector, tenure.StrategicLeaderElector])
-def test_interrupt_in_a_wrapper_after_the_grant_leaves_no_lease(kind: Any) -> None:
-    def with_prefix(name: str, **options: Any) -> tenure.Lease | None:
+def test_interrupt_in_a_wrapper_releases_the_electors_lease_and_no_other(kind: Any) -> None:
+    def interrupted(name: str, **options: Any) -> tenure.Lease | None:
         if name != "job":
             return acquire(name, **options)
-        assert acquire("shop/job", **options) is not None
+        own.append(acquire("wrapper", auto_extend=True))
+        assert acquire(name, **options) is not None
         raise KeyboardInterrupt
 
+    own: list[tenure.Lease | None] = []
     with tenure.local() as coordinator:
         acquire = coordinator.acquire
-        with mock.patch.object(coordinator, "acquire", with_prefix), pytest.raises(KeyboardInterrupt):
+        with mock.patch.object(coordinator, "acquire", interrupted), pytest.raises(KeyboardInterrupt):
             kind(coordinator, options=tenure.ElectionOptions(auto_extend=True)).run_if_leader("job", int)
-        eventually(functools.partial(is_free, coordinator, "shop/job"))
+        eventually(functools.partial(is_free, coordinator, "job"))
+        assert not is_free(coordinator, "wrapper")
 
 
 @pytest.mark.parametrize("kind", [tenure.aio.LeaderElector, tenure.aio.StrategicLeaderElector])

@@ -117,7 +117,7 @@ class BaseCoordinator(BlockingApi):
             (arguments.name(name),), lease_time, wait_time, max_leaders, min_lease_time, auto_extend,
             metadata, node_id, backend.node_id, free_early,
         )  # fmt: skip
-        return self._acquire(spec, timeout_s, None)
+        return self._acquire(spec, timeout_s, receiving_guard(name))
 
     def _acquire(self, spec: AcquireSpec, timeout_s: float, guard: LeaseGuard | None) -> Lease | None:
         """``acquire`` for arguments that have been validated."""
@@ -128,7 +128,6 @@ class BaseCoordinator(BlockingApi):
             if granted is None:
                 return None
             lease = Lease(backend, granted[0])
-            guard = guard or receiving_guard()
             if guard is not None:
                 guard.add(lease)
             return lease
@@ -434,7 +433,7 @@ class AsyncBaseCoordinator(AsyncApi):
             (arguments.name(name),), lease_time, wait_time, max_leaders, min_lease_time, auto_extend,
             metadata, node_id, backend.node_id, free_early,
         )  # fmt: skip
-        return await self._acquire(spec, timeout_s, None)
+        return await self._acquire(spec, timeout_s, receiving_guard(name))
 
     async def _acquire(self, spec: AcquireSpec, timeout_s: float, guard: LeaseGuard | None) -> AsyncLease | None:
         backend = self._backend
@@ -444,7 +443,6 @@ class AsyncBaseCoordinator(AsyncApi):
             if granted is None:
                 return None
             lease = AsyncLease(backend, granted[0])
-            guard = guard or receiving_guard()
             if guard is not None:
                 guard.add(lease)
             return lease

@@ -2,7 +2,7 @@
 
 Such an exception can arrive at any call, so code that owns a lease wraps acquiring and releasing it in one ``try``::
 
-    guard = LeaseGuard()
+    guard = LeaseGuard(name)
     try:
         with guard:
             lease = guard.keep(coordinator.acquire(name))
@@ -41,9 +41,13 @@ class LeaseGuard:
 
     Inside ``with guard``, ``acquire`` finds the guard in a context variable. It therefore works through an
     application's own wrapper of ``acquire``, and needs no parameter. The block must contain nothing but that call.
+
+    The guard receives only a lease on ``name`` in that way. A wrapper or a signal handler may acquire other leases
+    during the call, and those must not be released under their holders if the call fails.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, name: str = "") -> None:
+        self.name = name
         self._leases: list[LeaseBase] = []
         self._outer: weakref.ref[LeaseGuard] | None = None
         # The context variable alone is not enough, because a task that starts inside the block keeps a copy of it.
@@ -66,7 +70,7 @@ class LeaseGuard:
     def keep(self, result: L) -> L:
         """Guard only the lease that ``acquire`` returned, and return it.
 
-        A wrapper of ``acquire`` may have acquired other leases for itself, or this one on another thread.
+        A wrapper of ``acquire`` may have acquired it under another name, or on another thread.
         """
         if result is None:
             self._leases = []
@@ -86,10 +90,10 @@ def _entered_guard() -> LeaseGuard | None:
     return None if reference is None else reference()
 
 
-def receiving_guard() -> LeaseGuard | None:
-    """Return the guard in whose ``with`` block the caller runs, if there is one."""
+def receiving_guard(name: str) -> LeaseGuard | None:
+    """Return the guard for ``name`` in whose ``with`` block the caller runs, if there is one."""
     guard = _entered_guard()
-    if guard is not None and guard.is_receiving:
+    if guard is not None and guard.is_receiving and guard.name == name:
         return guard
     return None
 

@@ -71,7 +71,7 @@ class _Registration:
             entry.position = 0
             entry.replica = replica_of(requests.backend, self._node_id, entry.rank, entry.weight)
             entry.registered_at = await backend_time(requests)
-        guard = LeaseGuard()
+        guard = LeaseGuard(self.name)
         try:
             with guard:
                 result = coordinator.acquire(
@@ -182,7 +182,7 @@ class StrategicCandidate:
             request: the keyword arguments of ``Coordinator.acquire``, whose errors apply, as do the strategy's.
             guard: receives the lease as soon as it is granted.
         """
-        guard = guard or LeaseGuard()
+        guard = guard or LeaseGuard(self._name)
         requests = self._coordinator._requests("acquire")
         backend = requests.backend
         clock = backend.loop.clock

@@ -67,7 +67,7 @@ class ElectorRun(Generic[T]):
 
     def __init__(self, name: str, listeners: Listeners | None = None, observer: RunObserver = UNPUBLISHED) -> None:
         self.name = name
-        self.guard = LeaseGuard()
+        self.guard = LeaseGuard(name)
         self.observer = observer
         self._report = RunReport(listeners, name) if listeners else None
         self._values: list[T] = []
