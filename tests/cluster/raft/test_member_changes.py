@@ -11,7 +11,7 @@ from tenure.cluster.raft.formats import MemberList, encode_member_list
 from tenure.cluster.raft.member_changes import CAUGHT_UP_ENTRIES, CONNECT_S
 from tenure.cluster.raft.messages import PRE_GRANT, PRE_VOTE, VOTE
 from tests.cluster.raft.member_requests import PendingOutcome, change, exchange, formed_group, members, start_adding
-from tests.simulation.raft.lab import World
+from tests.simulation.raft.lab import ELECTION_TIMEOUT_S, World
 from tests.simulation.raft.variants import commands
 from tests.simulation.virtual.stepped import START_S
 
@@ -269,6 +269,15 @@ def test_removal_that_would_lose_quorum_is_rejected() -> None:
     assert change(w, "A", "remove", "C").kind == "open"
     exchange(w, "A", "B")
     assert members(w, "B") == "AB"
+
+
+def test_removal_does_not_count_on_a_voter_that_has_been_silent_for_one_election_timeout() -> None:
+    w = formed_group()
+    w.kill("C")
+    until = w.now + 1.1 * ELECTION_TIMEOUT_S
+    while w.now < until:
+        exchange(w, "A", "B", 1)
+    assert change(w, "A", "remove", "B").kind == "refused"
 
 
 def test_retry_of_completed_change_succeeds() -> None:
