@@ -26,7 +26,7 @@ from tenure.cluster.platform.ports import Env, Hello
 from tenure.cluster.platform.wakeup import sleep
 from tenure.cluster.protocol.codes import CLOSING_NODE_PREFIX, Op
 from tenure.cluster.replica.node import Node
-from tenure.core.limits import CANDIDATE_LEASES
+from tenure.core.limits import CANDIDATE_LEASES, ELECTION_TIMEOUT_S
 from tenure.runtime import logs
 from tenure.runtime.errors import UsageError
 
@@ -43,7 +43,7 @@ RESPONSE_TIMEOUT_S: Final = 2.0
 # This is also the delay before the first notification, so that a rolling restart does not pause the workers.
 NOTIFY_EVERY_S: Final = 0.25
 # A leadership transfer takes a few round trips. If it takes longer, its target has probably stopped too, and the others
-# cannot elect a leader until this node has gone.
+# cannot elect a leader until this node has gone. The wait grows with a longer election timeout, as for slow networks.
 HANDOVER_S: Final = 0.3
 # A Raft leader that stops for one of these reasons is the last to go, so nobody needs its role.
 LAST_TO_STOP: Final = ("all_closing", "permitted")
@@ -69,8 +69,9 @@ class Departure(enum.Enum):
 class NodeDrain:
     """The progress of one process's shutdown, and its time limit."""
 
-    def __init__(self, env: Env, timeout_s: float) -> None:
+    def __init__(self, env: Env, timeout_s: float, election_timeout_s: float) -> None:
         self._env = env
+        self._handover_s = HANDOVER_S * max(1.0, election_timeout_s / ELECTION_TIMEOUT_S)
         self._timeout_s = timeout_s
         self._closing_since = 0.0
         self._waiting_since: float | None = None
@@ -121,7 +122,7 @@ class NodeDrain:
         if not (node.raft.is_leader and has_successor):
             return True
         if self._handover_until is None:
-            self._handover_until = self._env.clock() + HANDOVER_S
+            self._handover_until = self._env.clock() + self._handover_s
             node.raft.transfer_leadership(None, lambda outcome: None)
         return self._env.clock() >= self._handover_until
 

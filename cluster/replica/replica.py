@@ -94,7 +94,7 @@ class Replica(NodeOwner):
         self._finder = ReplicaFinder(env, config, self._connector, self.tls)
         self._contact = LeaderContact(env, self._connector, self, config.election_timeout_s)
         self._survivor = Survivor(env, config, self.directory, self)
-        self._drain = NodeDrain(env, drain_s)
+        self._drain = NodeDrain(env, drain_s, config.election_timeout_s)
         self._static = StaticGroup(env, self.directory, self._connector)
         self._history = VoterHistory()
         self._metrics_page = MetricsPage(env, self._metrics, lambda: processes.state.rollout_ready)

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 import tenure
-from tenure.cluster.replica.drain import HANDOVER_S, NodeDrain
+from tenure.cluster.replica.drain import NodeDrain
 from tests.cluster.faults.support_group import make_leader
 from tests.cluster.group.support import WITHIN_S
 from tests.support import eventually
@@ -32,11 +32,12 @@ def test_standalone_node_hands_over_at_sigterm(tmp_path: Path) -> None:
         assert "raft.transfer_started " in leader.log().rpartition("raft.lead ")[2]
 
 
-def test_leader_stops_soon_although_its_successor_never_takes_over() -> None:
+@pytest.mark.parametrize(("election_s", "wait_s"), [(0.1, 0.3), (1, 0.3), (10, 3)])
+def test_leader_stops_soon_although_its_successor_never_takes_over(election_s: float, wait_s: float) -> None:
     env, node = Mock(), Mock()
     node.voters.return_value = dict.fromkeys("ABC", True)
-    drain = NodeDrain(env, timeout_s=0)
-    for now, is_over in ((0, False), (HANDOVER_S / 2, False), (HANDOVER_S, True)):
+    drain = NodeDrain(env, timeout_s=0, election_timeout_s=election_s)
+    for now, is_over in ((0, False), (0.99 * wait_s, False), (wait_s, True)):
         env.clock.return_value = now
         assert drain.is_over(node, "") == is_over
     assert node.raft.transfer_leadership.call_count == 1
