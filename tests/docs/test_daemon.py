@@ -133,7 +133,9 @@ def test_manifests_are_those_of_the_guide_without_its_web_server() -> None:
     (stateful_set,) = documents("deploy/embedded/statefulset.yaml")
     (container,) = stateful_set["spec"]["template"]["spec"]["containers"]
     container["image"] = "consumer:1.0"
-    container["env"] = [each for each in container["env"] if not each["name"].startswith("SHOP_")]
+    # A daemon is a process of its own, so its threads cannot delay the node.
+    left_out = ("SHOP_", "TENURE_NODE_PROCESS")
+    container["env"] = [each for each in container["env"] if not each["name"].startswith(left_out)]
     container["readinessProbe"]["httpGet"]["path"] = "/ready"
     container["livenessProbe"]["httpGet"]["path"] = "/metrics"
     del container["lifecycle"]

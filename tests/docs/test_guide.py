@@ -128,6 +128,9 @@ def test_replicas_survive_a_migration_a_new_secret_and_a_lost_majority(reader: R
     reader.save("app.py", APP + EXAMPLES["release"])
     replicas.append(start(3))
     eventually(lambda: probe(http[3], "/readyz") == 200, 120, "the next release is ready")
+    # The probe reaches only one of the two workers, and the other may still be waiting for the migration.
+    has_started = re.compile(r"\[(\d+)\] INFO leader\.(?:standby|elected)")
+    eventually(lambda: len(set(has_started.findall(replicas[3].printed()))) == 2, 120, "both workers have started")
     with tenure.connect(addresses[0], secret=old, timeout=30) as client:
         stop(replicas[1])
         stay = set(addresses) - {addresses[1]}
