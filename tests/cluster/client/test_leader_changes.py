@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from typing import Any
 
 import pytest
@@ -114,7 +115,8 @@ def test_client_looks_for_no_other_leader_before_one_can_have_been_elected(silen
         asking = asyncio.ensure_future(world.aio.state("job"))
         await world.advance(silent_s)
         assert bool(world.cluster.dialled) == searches
-        await outcome_of(asking)
+        with contextlib.suppress(Unavailable):
+            await asking
 
     simulate(scenario)
 
