@@ -58,7 +58,7 @@ def test_killed_raft_leader(tmp_path: Path, show: Show) -> None:
             lease.release()
             group.start()
     show(
-        "from kill -9 of an idle Raft leader to the next grant",
+        "from kill -9 of an idle Raft leader to the next grant, with an election timeout of 0.3 s",
         [f"p50 {median(took_ms):.0f} ms, max {max(took_ms):.0f} ms"],
     )
 

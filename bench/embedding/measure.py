@@ -15,7 +15,7 @@ from bench.peers.page import Figures
 WARM_UP_S = 0.5
 # A replica with a CPU-bound thread cannot serve many requests.
 DISTURBED_RATE = 30
-# This is longer than the default election timeout.
+# This is as long as the default election timeout, so it rarely causes an election.
 GIL_HELD_S = 1
 
 

@@ -21,7 +21,7 @@ def fail_over_behind_mapped_ports(tmp_path: Path) -> list[float]:
         nodes = {}
         for address, host in zip(inner, net.addresses, strict=True):
             nodes[address] = node = NodeProcess(
-                address, inner, tmp_path, ("--insecure",), listen=f"0.0.0.0:{NODE_PORT}"
+                address, inner, tmp_path, ("--insecure", "--election-timeout", "0.3"), listen=f"0.0.0.0:{NODE_PORT}"
             )
             node.prefix = ["ip", "netns", "exec", net.machine(host)]
             node.start()

@@ -74,7 +74,7 @@ def test_client_quickly_finds_the_successor_of_a_silent_leader(tmp_path: Path) -
     with (
         network(3) as net,
         inside(net.hub),
-        NamespaceGroup(tmp_path, net, ("--durability", "process")) as group,
+        NamespaceGroup(tmp_path, net, ("--durability", "process", "--election-timeout", "0.3")) as group,
         tenure.connect(group.endpoints, timeout=20.0) as coordinator,
     ):
         lease = coordinator.acquire("job", lease_time=3.0, auto_extend=True)
