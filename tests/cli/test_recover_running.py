@@ -15,6 +15,7 @@ from tenure.cli.output import duration
 from tenure.cluster.protocol.status import Report
 from tenure.cluster.recovery.recover import Survivors, _check
 from tests.cli.support_cli import run
+from tests.cli.support_cli import tenure as tenure_command
 from tests.cluster.faults.support_group import status_of
 from tests.cluster.group.conftest import fleet
 from tests.cluster.group.support import WITHIN_S, Fleet
@@ -196,6 +197,10 @@ def test_backup_is_restored_into_one_replica(fleet: Fleet, tmp_path: Path) -> No
     assert "then run: tenure recover --discover shop:7101 --yes" in shown
     new = [fleet.start(cluster_id=old_id), fleet.start(data="restored", cluster_id=old_id), fleet.start()]
     eventually(lambda: f"starts from     {new[1]}" in run(tmp_path, f"recover --discover {','.join(new)}"), WITHIN_S)
+    # The first replica names the others only after its next call of ``discover``.
+    eventually(
+        lambda: all(each in tenure_command(["recover", "--connect", new[0]], tmp_path).stdout for each in new), WITHIN_S
+    )
     run(tmp_path, f"recover --connect {new[0]} --yes")
     check_recovered(fleet.running[new[2]], token)
     fleet.await_voters(*new)
