@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from typing import Final
 
 from tenure.cluster.platform.ports import Env
+from tenure.cluster.protocol.limits import HANDSHAKE_TIMEOUT_S
 
 Done = Callable[[BaseException | None], None]
+
+STEP_S: Final = 0.05
 
 
 class Wakeup:
@@ -27,6 +31,33 @@ class Wakeup:
         finally:
             timer.cancel()
             self._event.clear()
+
+
+class ResponseTimer:
+    """A timeout for another node's response, which runs slower while this process is short of CPU time.
+
+    It waits in short steps, and does not count the time by which a step is late. A process whose event loop is prompt
+    therefore waits for ``seconds``, and a starved one for longer, up to ``HANDSHAKE_TIMEOUT_S``. A starved process may
+    be late in sending its request or in reading the response, and the other replicas usually have the same load. Giving
+    up would cost both sides a new handshake, which makes more requests time out.
+
+    The idea is the local health awareness of Lifeguard (Dadgar, Phillips and Currey, 2018).
+    """
+
+    def __init__(self, env: Env, seconds: float, expired: Callable[[], object]) -> None:
+        self._env = env
+        self._expired = expired
+        self._latest = env.clock() + max(seconds, HANDSHAKE_TIMEOUT_S)
+        self._wait(seconds)
+
+    def _wait(self, left_s: float) -> None:
+        if left_s > STEP_S and self._env.clock() < self._latest:
+            self._timer = self._env.call_later(STEP_S, self._wait, left_s - STEP_S)
+        else:
+            self._timer = self._env.call_later(min(left_s, STEP_S), self._expired)
+
+    def cancel(self) -> None:
+        self._timer.cancel()
 
 
 class Unchanged:

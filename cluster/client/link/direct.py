@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from tenure.cluster.client.link.connector import Connector
 from tenure.cluster.platform.ports import Connection, Env, Hello
+from tenure.cluster.platform.wakeup import ResponseTimer
 from tenure.cluster.protocol.codec import frame, pack, unpack
 from tenure.cluster.protocol.codes import Op
 from tenure.cluster.protocol.maps import from_map
@@ -66,7 +67,7 @@ class DirectLink:
         self._number = max(self._number, 1) + 1
         self._reply = asyncio.get_running_loop().create_future()
         self._connection.write(frame(pack((self._number, self._epoch, (int(operation[0]), *operation[1:])))))
-        timer = self._env.call_later(timeout_s, self.close, f"no response within {timeout_s:g} s")
+        timer = ResponseTimer(self._env, timeout_s, lambda: self.close(f"no response within {timeout_s:g} s"))
         try:
             return await self._reply
         finally:
