@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import socket
 from pathlib import Path
 from typing import Any
 
@@ -177,6 +178,17 @@ def test_doctor_examines_a_real_group(tmp_path: Path) -> None:
         error = "error: The Raft group has no quorum, so it cannot grant leases\n    Start "
         doctor = ["doctor", "--connect", group.endpoints]
         eventually(lambda: command(doctor, tmp_path).stdout.startswith(error), WITHIN_S)
+
+
+@pytest.mark.shows("U9")
+def test_doctor_names_the_remedy_if_a_node_is_too_slow_to_respond(tmp_path: Path) -> None:
+    # The kernel accepts the connection, but no process responds.
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        address = f"127.0.0.1:{silent.getsockname()[1]}"
+        result = command(["doctor", "--connect", address, "--timeout", "0.5"], tmp_path)
+    assert result.returncode == 69
+    assert "that the nodes are running" in result.stderr
+    assert "node_process=True" in result.stderr
 
 
 def test_remedies_name_a_refusal_and_both_forms_of_a_setting() -> None:
