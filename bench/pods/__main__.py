@@ -18,6 +18,7 @@ from bench.report import argument_parser, print_line, surroundings
 SHORT_TIMEOUT_S = 0.3
 TIMEOUTS = {"default": None, f"{SHORT_TIMEOUT_S:g} s": SHORT_TIMEOUT_S}
 RECOVERY_MAX_S = 30.0
+FREEZE_AFTER_S = 5.0
 # For each fault, the commands of Docker that begin and end it.
 FAULTS = {"killed": ("kill", "start"), "frozen": ("pause", "unpause")}
 FAILOVER = "failover"
@@ -30,19 +31,26 @@ one with {SHORT_TIMEOUT_S:g} s. Each replica holds a lease of 10 s, and takes a 
 Each load limits the containers' CPU, and runs an application beside the nodes. The part "{FAILOVER}" has no load. It
 kills or freezes the Raft leader, and measures how long the other replicas wait and which of their leases survive.
 
-Requires Docker on an otherwise idle Linux machine. The default run takes about 40 minutes. It fails if a group with the
+Requires Docker on an otherwise idle Linux machine. The default run takes about 45 minutes. It fails if a group with the
 default timeout loses a lease that it should keep, or does not work within {RECOVERY_MAX_S:g} s after a load has ended.
+It also fails if that group has lost a lease, and `tenure doctor` does not advise node_process=True under the load.
 """
 EPILOG = "loads:\n" + "\n".join(f"  {name:10}{load.description}" for name, load in LOADS.items())
 
 
 class Outcome(NamedTuple):
-    """What one group did under a load. ``recovery_s`` is the time from the load's end until all replicas worked."""
+    """What one group did under a load.
+
+    Attributes:
+        recovery_s: the time from the load's end until all replicas worked.
+        advice: what ``tenure doctor`` printed at the end of the load, if a lease had been lost.
+    """
 
     elections: int
     lost_leases: int
     locks_s: list[float]
     recovery_s: float
+    advice: str
 
     def cells(self) -> list[str]:
         waits = [f"{each(self.locks_s):.2f} s" if self.locks_s else "" for each in (median, max)]
@@ -57,11 +65,19 @@ def under_load(group: Group, name: str, seconds: float) -> Outcome:
     docker("update", LOADS[name].limit, *group.containers)
     began = time.time()
     (group.home / LOAD_FILE).touch()
-    time.sleep(seconds)
-    (group.home / LOAD_FILE).unlink()
+    if LOADS[name].freeze_s:
+        time.sleep(FREEZE_AFTER_S)
+        leader = group.containers[group.raft_leader()]
+        docker("pause", leader)
+        time.sleep(LOADS[name].freeze_s)
+        docker("unpause", leader)
+    time.sleep(max(0.0, began + seconds - time.time()))
     locks_s = lock_times(group, began, list(REPLICAS))
+    advice = group.doctor() if group.events("lease.lost", began) else ""
+    (group.home / LOAD_FILE).unlink()
     recovery_s = group.wait_until_it_works()
-    return Outcome(len(group.events("raft.lead", began)), len(group.events("lease.lost", began)), locks_s, recovery_s)
+    elections, lost_leases = (len(group.events(event, began)) for event in ("raft.lead", "lease.lost"))
+    return Outcome(elections, lost_leases, locks_s, recovery_s, advice)
 
 
 def measure_load(name: str, seconds: float) -> dict[str, Outcome]:
@@ -120,6 +136,8 @@ def run(parts: list[str], seconds: float, failovers: int) -> list[str]:
             print_line("  " + ", ".join(body[-1]), sys.stderr)
         if outcomes["default"].lost_leases and not LOADS[name].may_lose:
             failures.append(f"a lease was lost under the load {name}")
+        if (advice := outcomes["default"].advice) and "node_process=True" not in advice:
+            failures.append(f"under the load {name}, tenure doctor only said: {advice}")
         if outcomes["default"].recovery_s > RECOVERY_MAX_S:
             failures.append(f"the group did not work within {RECOVERY_MAX_S:g} s after the load {name}")
     if body:

@@ -94,6 +94,13 @@ class Group:
     def raft_leader(self) -> int:
         return max(self.events("raft.lead"), key=lambda event: int(event.fields["term"])).replica
 
+    def doctor(self) -> str:
+        """Return all that ``tenure doctor`` prints."""
+        address = self.events("raft.lead")[0].fields["node"]
+        command = [sys.executable, "-m", "tenure", "doctor", "--connect", address, "--secret-file", "secret"]
+        done = subprocess.run(command, cwd=self.home, capture_output=True, text=True, check=False)
+        return done.stdout + done.stderr
+
     def works(self, since: float, replicas: Collection[int] = REPLICAS) -> bool:
         """Return whether each of these replicas has taken a lock and has held all its leases since then."""
         locked = {each.replica for each in self.events("pod.locked", since, replicas)}

@@ -14,6 +14,7 @@ class Load:
         busy_threads: how many threads run Python code all the time.
         has_neighbor: another container requests two cores, and uses all that it gets.
         may_lose: losing a lease with the default settings does not fail the benchmark.
+        freeze_s: for how long the Raft leader is frozen, soon after the load has begun.
     """
 
     description: str
@@ -22,6 +23,7 @@ class Load:
     node_process: bool = False
     has_neighbor: bool = False
     may_lose: bool = False
+    freeze_s: float = 0.0
 
 
 LOADS = {
@@ -30,6 +32,7 @@ LOADS = {
     "request": Load("request 100m on a full machine; one busy thread", "--cpu-shares=102", 1, has_neighbor=True),
     "process": Load("limit 250m; four busy threads; `node_process=True`", "--cpus=0.25", 4, node_process=True),
     "threads": Load("limit 250m; four busy threads", "--cpus=0.25", 4, may_lose=True),
+    "freeze": Load("like `threads`, and the Raft leader freezes for 6 s", "--cpus=0.25", 4, may_lose=True, freeze_s=6),
     "small": Load("limit 100m; one busy thread", "--cpus=0.1", 1, may_lose=True),
 }
 IDLE = "idle"
