@@ -1,8 +1,9 @@
 """The keys of a supervisor whose calls keep ending without an outcome, and from when that is a problem.
 
-A process that is killed by a call cannot report it. So the holder of a key writes a record while its first call is
-still running, and deletes it when a call has returned or raised. If the next holder finds the record, it adds its own
-call. A key that is being served has no record, however many keys there are.
+A process that is killed by a call cannot report it. So the holder of a key writes a record if its first call is
+slow or follows repeated crashes, and deletes it when a call has an outcome. If the next holder finds the record, it
+adds its own call. Keys whose calls have outcomes therefore store nothing, however many there are.
+``recipes/supervision/first_calls.py`` has the exact rules.
 """
 
 from __future__ import annotations

@@ -32,8 +32,9 @@ from tenure.runtime.errors import CoordinationError
 
 # A first call is recorded once it has run for this long.
 SLOW_S: Final = 3.0
-# A process records at most this many slow calls at a time, to limit the requests. If the key that kills the process is
-# left out, it gets its turn after a later crash, once the other keys have moved and succeeded.
+# A process records at most this many slow calls at a time, because each record costs requests. Any other slow call is
+# recorded when one of those has ended. The key that kills the process may be left out, but only at first: this limit
+# does not apply to a process that starts after repeated crashes, which records every first call before it begins.
 SLOW_CALLS_MAX: Final = 16
 DELETIONS_PER_STEP: Final = 100
 # The record of a removed key is deleted. A key counts as removed if this process does not list it, and nobody has held
