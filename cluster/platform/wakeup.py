@@ -33,7 +33,7 @@ class Wakeup:
             self._event.clear()
 
 
-class ResponseTimer:
+class PatientTimer:
     """A timeout for another node's response, which runs slower while this process is short of CPU time.
 
     It waits in short steps, and does not count the time by which a step is late. A process whose event loop is prompt

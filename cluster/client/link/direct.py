@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any, Final
 
 from tenure.cluster.client.link.connector import Connector
 from tenure.cluster.platform.ports import Connection, Env, Hello
-from tenure.cluster.platform.wakeup import ResponseTimer
+from tenure.cluster.platform.wakeup import PatientTimer
 from tenure.cluster.protocol.codec import frame, pack, unpack
 from tenure.cluster.protocol.codes import Op
 from tenure.cluster.protocol.maps import from_map
@@ -60,14 +61,18 @@ class DirectLink:
         """Send a request, and ignore its reply."""
         self._connection.write(frame(pack((1, self._epoch, (int(operation[0]), *operation[1:])))))
 
-    async def call(self, timeout_s: float, *operation: Any) -> list[Any]:
-        """Send a request and return its reply. If there is none in time, close the link and raise ConnectionError."""
+    async def call(self, timeout_s: float, *operation: Any, patient: bool = False) -> list[Any]:
+        """Send a request and return its reply. If there is none in time, close the link and raise ConnectionError.
+
+        A ``patient`` call waits longer while this process is short of CPU time. See ``PatientTimer``.
+        """
         if not self.is_open:
             raise ConnectionError(self._connection.reason)
         self._number = max(self._number, 1) + 1
         self._reply = asyncio.get_running_loop().create_future()
         self._connection.write(frame(pack((self._number, self._epoch, (int(operation[0]), *operation[1:])))))
-        timer = ResponseTimer(self._env, timeout_s, lambda: self.close(f"no response within {timeout_s:g} s"))
+        give_up = partial(self.close, f"no response within {timeout_s:g} s")
+        timer = PatientTimer(self._env, timeout_s, give_up) if patient else self._env.call_later(timeout_s, give_up)
         try:
             return await self._reply
         finally:
@@ -109,7 +114,10 @@ async def call_node(
 
 
 class KeptLinks:
-    """Keeps links open between requests, because a TLS handshake costs about twenty times as much as a request."""
+    """Keeps links open between requests, because a TLS handshake costs about twenty times as much as a request.
+
+    For the same reason its calls are patient, since a call that times out closes its link.
+    """
 
     def __init__(self) -> None:
         self._idle: dict[tuple[str, str, str], DirectLink] = {}
@@ -123,7 +131,7 @@ class KeptLinks:
         if (link := self._idle.pop(key, None)) is not None:
             until = env.clock() + timeout_s / 2
             try:
-                return await link.call(timeout_s, *operation)
+                return await link.call(timeout_s, *operation, patient=True)
             except ConnectionError:
                 # A link that breaks says nothing about the node that is at this address now. One that is silent does.
                 if env.clock() >= until:
@@ -133,7 +141,7 @@ class KeptLinks:
         link = await DirectLink.open(env, connector, address, Hello(role, name, env.entropy(16)))
         env.call_later(KEEP_S, link.close)
         try:
-            return await link.call(timeout_s, *operation)
+            return await link.call(timeout_s, *operation, patient=True)
         finally:
             self._keep(key, link)
 

@@ -14,7 +14,7 @@ from tenure.cluster.net import memory_pair, open_client
 from tenure.cluster.net.handshake import AcceptorHandshake
 from tenure.cluster.net.handshake_stream import HandshakeStream
 from tenure.cluster.platform.env import RealEnv
-from tenure.cluster.platform.wakeup import ResponseTimer
+from tenure.cluster.platform.wakeup import PatientTimer
 from tenure.cluster.protocol.codec import frame, pack
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.runtime.address import Address
@@ -58,7 +58,7 @@ def test_starved_caller_waits_longer_for_a_reply() -> None:
         near, far = memory_pair(env, client())
         env.call_soon(starve, env)
         env.call_later(LATE_S, far.write, frame(pack((2, (int(Status.OK),)))))
-        assert await DirectLink(env, near, 0).call(TIMEOUT_S, Op.STATUS) == [Status.OK]
+        assert await DirectLink(env, near, 0).call(TIMEOUT_S, Op.STATUS, patient=True) == [Status.OK]
 
     run(work)
 
@@ -78,7 +78,7 @@ def test_timeout_grows_with_the_lateness_of_timers_up_to_a_limit(
         due.append((now + seconds + late_s, partial(callback, *args)))
 
     expired = Mock()
-    ResponseTimer(Mock(clock=lambda: now, call_later=call_later), timeout_s, expired)
+    PatientTimer(Mock(clock=lambda: now, call_later=call_later), timeout_s, expired)
     while due:
         now, callback = due.pop()
         callback()
