@@ -8,7 +8,7 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
-from tenure.core.api.interrupts import receiving_guard
+from tenure.core.api.interrupts import detach_guard
 from tenure.core.values import Outcome
 from tenure.electors.results import LeaseLost
 from tenure.runtime.errors import LeaseLostError, LossReason
@@ -163,7 +163,7 @@ class StubCoordinator:
         return SimpleNamespace(leader=None if holder is None else SimpleNamespace(node_id=holder.node_id))
 
     def grant(self, kind: type[Any], name: str, options: dict[str, Any]) -> Any:
-        guard = receiving_guard(name)
+        _, guard = detach_guard(options["lease_time"])
         self.acquired.append(options)
         if name in self.held:
             return None

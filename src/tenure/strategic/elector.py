@@ -216,8 +216,7 @@ class StrategicLeaderElector(CandidateMixin, LeaderElector):
         return self._strategy.elect(one_per_replica(self.candidates(name)))
 
     def _acquire(self, run: ElectorRun[Any]) -> Lease | None:
-        candidate = self._candidate(self._coordinator, run.name)
-        lease: Lease | None = without_loop(candidate.acquire(self._request(), run.guard))
+        lease: Lease | None = without_loop(self._candidate(self._coordinator, run.name).acquire(self._request(run)))
         return lease
 
     def _after_run(self, run: ElectorRun[Any]) -> None:
@@ -257,7 +256,7 @@ class AsyncStrategicLeaderElector(CandidateMixin, AsyncLeaderElector):
         return self._strategy.elect(one_per_replica(await self.candidates(name)))
 
     async def _acquire(self, run: ElectorRun[Any]) -> AsyncLease | None:
-        lease: AsyncLease | None = await self._candidate(self._aio, run.name).acquire(self._request(), run.guard)
+        lease: AsyncLease | None = await self._candidate(self._aio, run.name).acquire(self._request(run))
         return lease
 
     async def _after_run(self, run: ElectorRun[Any]) -> None:

@@ -96,3 +96,47 @@ def test_interrupted_run_leaves_the_leases_of_the_wrapper_and_the_action_alone()
         eventually(functools.partial(is_free, coordinator, "job"))
         assert not is_free(coordinator, "wrapper")
         assert not is_free(coordinator, "action")
+
+
+def test_cancellation_in_a_wrapper_that_renames_the_lease_leaves_no_lease() -> None:
+    acquire = tenure.aio.Coordinator.acquire
+
+    async def with_prefix(self: Any, name: str, **options: Any) -> Any:
+        assert await acquire(self, f"shop/{name}", **options) is not None
+        raise asyncio.CancelledError
+
+    async def main() -> None:
+        elector = tenure.aio.LeaderElector(coordinator, tenure.ElectionOptions(auto_extend=True))
+        with pytest.raises(asyncio.CancelledError):
+            await elector.run_if_leader("job", asyncio.sleep, 0)
+
+    with tenure.local() as coordinator, mock.patch.object(tenure.aio.Coordinator, "acquire", with_prefix):
+        asyncio.run(main())
+        eventually(functools.partial(is_free, coordinator, "shop/job"))
+
+
+def test_failed_acquire_leaves_a_lease_of_the_same_name_on_another_backend_alone() -> None:
+    def during_a_migration(name: str, **options: Any) -> tenure.Lease | None:
+        own.append(old.acquire(name, auto_extend=True))
+        raise tenure.Unavailable("the new backend is down")
+
+    own: list[tenure.Lease | None] = []
+    with tenure.local() as coordinator, tenure.local() as old:
+        with mock.patch.object(coordinator, "acquire", during_a_migration), pytest.raises(tenure.Unavailable):
+            tenure.LeaderElector(coordinator).run_if_leader("job", int)
+        assert old.acquire("job", wait_time=0.2) is None
+
+
+def test_interrupt_releases_a_lease_whose_time_a_wrapper_has_changed() -> None:
+    def for_longer(name: str, **options: Any) -> tenure.Lease | None:
+        return acquire(name, **{**options, "lease_time": 600})
+
+    with tenure.local() as coordinator:
+        acquire = coordinator.acquire
+        with (
+            mock.patch.object(coordinator, "acquire", for_longer),
+            mock.patch("tenure.electors.runs.run.ElectorRun.may_begin", side_effect=KeyboardInterrupt),
+            pytest.raises(KeyboardInterrupt),
+        ):
+            tenure.LeaderElector(coordinator, tenure.ElectionOptions(auto_extend=True)).run_if_leader("job", int)
+        eventually(functools.partial(is_free, coordinator, "job"))

@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 from tenure.core import arguments
 from tenure.core.api.base import ApiBase, AsyncApi, Backends, BlockingApi, async_listing, async_method
-from tenure.core.api.interrupts import LeaseGuard, receiving_guard
+from tenure.core.api.interrupts import LeaseGuard, detach_guard
 from tenure.core.api.lease import AsyncLease, Lease
 from tenure.core.api.lease_set import AsyncLeaseSet, LeaseSet
 from tenure.core.api.members import AsyncGroupMembers, GroupMembers
@@ -113,11 +113,12 @@ class BaseCoordinator(BlockingApi):
             ProtocolError: the server uses an incompatible protocol.
         """
         backend, timeout_s = self._open("acquire", timeout)
+        plain_time, guard = detach_guard(lease_time)
         spec = arguments.acquire_spec(
-            (arguments.name(name),), lease_time, wait_time, max_leaders, min_lease_time, auto_extend,
+            (arguments.name(name),), plain_time, wait_time, max_leaders, min_lease_time, auto_extend,
             metadata, node_id, backend.node_id, free_early,
         )  # fmt: skip
-        return self._acquire(spec, timeout_s, receiving_guard(name))
+        return self._acquire(spec, timeout_s, guard)
 
     def _acquire(self, spec: AcquireSpec, timeout_s: float, guard: LeaseGuard | None) -> Lease | None:
         """``acquire`` for arguments that have been validated."""
@@ -429,11 +430,12 @@ class AsyncBaseCoordinator(AsyncApi):
     ) -> AsyncLease | None:
         """See ``Coordinator.acquire``."""
         backend, timeout_s = self._open("acquire", timeout)
+        plain_time, guard = detach_guard(lease_time)
         spec = arguments.acquire_spec(
-            (arguments.name(name),), lease_time, wait_time, max_leaders, min_lease_time, auto_extend,
+            (arguments.name(name),), plain_time, wait_time, max_leaders, min_lease_time, auto_extend,
             metadata, node_id, backend.node_id, free_early,
         )  # fmt: skip
-        return await self._acquire(spec, timeout_s, receiving_guard(name))
+        return await self._acquire(spec, timeout_s, guard)
 
     async def _acquire(self, spec: AcquireSpec, timeout_s: float, guard: LeaseGuard | None) -> AsyncLease | None:
         backend = self._backend

@@ -71,19 +71,18 @@ class _Registration:
             entry.position = 0
             entry.replica = replica_of(requests.backend, self._node_id, entry.rank, entry.weight)
             entry.registered_at = await backend_time(requests)
-        guard = LeaseGuard(self.name)
+        guard = LeaseGuard()
         try:
-            with guard:
-                result = coordinator.acquire(
-                    self.name,
-                    lease_time=entry.ttl,
-                    wait_time=wait_s,
-                    max_leaders=MAX_LEADERS_MAX,
-                    auto_extend=True,
-                    metadata=ENTRIES.dump(entry),
-                    node_id=self._node_id,
-                )
-                lease = guard.keep(await settled(result))
+            result = coordinator.acquire(
+                self.name,
+                lease_time=guard.attach_to(entry.ttl),
+                wait_time=wait_s,
+                max_leaders=MAX_LEADERS_MAX,
+                auto_extend=True,
+                metadata=ENTRIES.dump(entry),
+                node_id=self._node_id,
+            )
+            lease = await settled(result)
             if lease is None:
                 raise Unavailable(f"{self.name!r} already has {MAX_LEADERS_MAX} candidates", "use fewer candidates")
             self.leases.append(lease)
@@ -175,14 +174,12 @@ class StrategicCandidate:
         self._registration.withdrawn = True
         self._registration.close()
 
-    async def acquire(self, request: Mapping[str, Any], guard: LeaseGuard | None = None) -> Any:
+    async def acquire(self, request: Mapping[str, Any]) -> Any:
         """Wait for this candidate's turn, and return the lease, or None after ``wait_time``.
 
         Args:
             request: the keyword arguments of ``Coordinator.acquire``, whose errors apply, as do the strategy's.
-            guard: receives the lease as soon as it is granted.
         """
-        guard = guard or LeaseGuard(self._name)
         requests = self._coordinator._requests("acquire")
         backend = requests.backend
         clock = backend.loop.clock
@@ -193,7 +190,7 @@ class StrategicCandidate:
             is_last = clock() >= until
             try:
                 await self._registration.publish(self._coordinator, min(WAIT_MAX_S, max(0.0, until - clock())))
-                result = await self._try_once(requests, request, guard, last_chance=is_new and is_last)
+                result = await self._try_once(requests, request, last_chance=is_new and is_last)
                 if isinstance(result, LeaseBase):
                     return result
                 if is_last:
@@ -210,7 +207,7 @@ class StrategicCandidate:
         return None
 
     async def _try_once(
-        self, requests: Requests, request: Mapping[str, Any], guard: LeaseGuard, *, last_chance: bool
+        self, requests: Requests, request: Mapping[str, Any], *, last_chance: bool
     ) -> LeaseBase | tuple[str, float]:
         """Claim a slot if it is this candidate's turn. Return the lease name to watch otherwise, and for how long."""
         state = await read_holders(requests, self._name)
@@ -231,8 +228,7 @@ class StrategicCandidate:
         if (left_s := since + turn.place * self._claim_s - now) > 0:
             return self._registration.name, min(left_s, TURN_POLL_S)
         options = {**request, "wait_time": 0, "node_id": self._node_id}
-        with guard:
-            lease: LeaseBase | None = guard.keep(await settled(self._coordinator.acquire(self._name, **options)))
+        lease: LeaseBase | None = await settled(self._coordinator.acquire(self._name, **options))
         if lease is None:
             return self._name, POLL_S
         try:

@@ -100,9 +100,10 @@ class ElectorBase:
         """Create the state of a new run. Raises UsageError if the name is invalid."""
         return ElectorRun(self._full_name(name), self._listeners, self._uses)
 
-    def _request(self) -> dict[str, Any]:
+    def _request(self, run: ElectorRun[Any]) -> dict[str, Any]:
         """Return the keyword arguments for one ``acquire``, calling the ``node_id`` function if there is one."""
-        return {**self._arguments, "node_id": self._current_node_id()}
+        lease_time = run.guard.attach_to(self._arguments["lease_time"])
+        return {**self._arguments, "node_id": self._current_node_id(), "lease_time": lease_time}
 
     def _current_node_id(self) -> str | None:
         node_id = self._options.node_id

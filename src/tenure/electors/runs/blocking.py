@@ -44,9 +44,7 @@ class LeadingMixin(BlockingState):
         return Leading(self, name, optional)
 
     def _acquire(self, run: ElectorRun[Any]) -> Lease | None:
-        request = self._request()
-        with run.guard:
-            return run.guard.keep(self._coordinator.acquire(run.name, **request))
+        return self._coordinator.acquire(run.name, **self._request(run))
 
     def _after_run(self, run: ElectorRun[Any]) -> None:
         """Called when a run is over, and its lease has been released."""

@@ -47,12 +47,11 @@ class BackgroundMixin(LeadingMixin):
             holder: whether to look up the current holder if the lease is not acquired.
         """
         run: ElectorRun[T] = self._new_run(name)
-        request = self._request()
+        request = self._request(run)
         errors: list[BaseException] = []
 
         async def acquire(run: ElectorRun[T]) -> AsyncLease | None:
-            with run.guard:
-                return run.guard.keep(await self._aio.acquire(run.name, **request))
+            return await self._aio.acquire(run.name, **request)
 
         async def drive() -> None:
             try:

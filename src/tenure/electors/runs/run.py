@@ -45,7 +45,7 @@ class ElectorRun(Generic[T]):
         observer: publishes the run to other processes.
 
     Attributes:
-        guard: must surround the call of ``acquire``, so that ``abandon`` finds the lease.
+        guard: must be attached to the call of ``acquire``, so that ``abandon`` finds the lease.
         is_strategic: whether this is a strategic election, in which a run can be skipped even though the lease is free.
         cancelled_on_loss: whether the elector cancelled the work because the lease was lost.
         result_error: the error to raise because the action returned an unsuitable value, such as a coroutine.
@@ -67,7 +67,7 @@ class ElectorRun(Generic[T]):
 
     def __init__(self, name: str, listeners: Listeners | None = None, observer: RunObserver = UNPUBLISHED) -> None:
         self.name = name
-        self.guard = LeaseGuard(name)
+        self.guard = LeaseGuard()
         self.observer = observer
         self._report = RunReport(listeners, name) if listeners else None
         self._values: list[T] = []
@@ -77,6 +77,7 @@ class ElectorRun(Generic[T]):
         self._is_waiting = False
         self.lease = lease
         if lease is not None:
+            self.guard.keep_only(lease)
             self.observer.elected(lease)
         if self._report is None:
             return

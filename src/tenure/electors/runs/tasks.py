@@ -93,9 +93,7 @@ class AsyncLeaderElector(AsyncState):
         return AsyncLeading(self, name, optional)
 
     async def _acquire(self, run: ElectorRun[Any]) -> AsyncLease | None:
-        request = self._request()
-        with run.guard:
-            return run.guard.keep(await self._aio.acquire(run.name, **request))
+        return await self._aio.acquire(run.name, **self._request(run))
 
     async def _after_run(self, run: ElectorRun[Any]) -> None:
         """Called when a run is over, and its lease has been released."""
