@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import functools
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -125,6 +126,17 @@ def test_failed_acquire_leaves_a_lease_of_the_same_name_on_another_backend_alone
         with mock.patch.object(coordinator, "acquire", during_a_migration), pytest.raises(tenure.Unavailable):
             tenure.LeaderElector(coordinator).run_if_leader("job", int)
         assert old.acquire("job", wait_time=0.2) is None
+
+
+def test_wrapper_can_copy_its_arguments_after_the_grant(tenure_fake: FakeCoordinator) -> None:
+    def audited(name: str, **options: Any) -> tenure.Lease | None:
+        lease = acquire(name, **options)
+        assert copy.deepcopy(options) == options
+        return lease
+
+    acquire = tenure_fake.acquire
+    with mock.patch.object(tenure_fake, "acquire", audited):
+        assert tenure.LeaderElector(tenure_fake).run_if_leader("job", lambda: "ran") == "ran"
 
 
 def test_interrupt_releases_a_lease_whose_time_a_wrapper_has_changed() -> None:

@@ -39,8 +39,9 @@ class LeaseGuard:
     def attach_to(self, lease_time: float) -> float:
         """Return an equal ``lease_time``, with which ``acquire`` gives its lease to this guard.
 
-        The guard travels in an argument so that it reaches exactly the call that it is meant for, even through an
-        application's wrapper of ``acquire``. A parameter of its own would be part of the public signature.
+        The guard travels in an argument, so an application's wrapper of ``acquire`` passes it on, under any name and on
+        any thread. It covers every call that is given this value. A parameter of its own would do the same, but would
+        be part of the public signature.
         """
         guarded = _GuardedTime(lease_time)
         guarded.guard = self
@@ -57,6 +58,10 @@ class LeaseGuard:
 
 class _GuardedTime(float):
     guard: LeaseGuard
+
+    def __reduce__(self) -> tuple[type[float], tuple[float]]:
+        # A wrapper may copy or pickle its arguments, which is not possible with a lease.
+        return float, (float(self),)
 
 
 def detach_guard(lease_time: object) -> tuple[object, LeaseGuard | None]:
