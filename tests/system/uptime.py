@@ -107,14 +107,14 @@ def unfinished(home: Path) -> set[str]:
     return submitted - charged
 
 
-def check_work(home: Path) -> list[str]:
+def check_work(lines: list[list[str]]) -> list[str]:
     failures = []
     newest: dict[tuple[str, str], int] = {}
-    for kind, key, token in (line for line in entries(home) if line[0] in ("leader", "tenant")):
+    for kind, key, token in (line for line in lines if line[0] in ("leader", "tenant")):
         if int(token) < newest.setdefault((kind, key), 0):
             failures.append(f"{kind} {key} was called with the old token {token}")
         newest[kind, key] = max(newest[kind, key], int(token))
-    charges = Counter(line[1] for line in entries(home) if line[0] == "charged")
+    charges = Counter(line[1] for line in lines if line[0] == "charged")
     return [*failures, *(f"the run {id} was charged {count} times" for id, count in charges.items() if count > 1)]
 
 
@@ -180,7 +180,7 @@ def run(home: Path, seconds: float, pause_s: float) -> list[str]:
     print_line(", ".join(f"{kind} {count}" for kind, count in Counter(line[0] for line in entries(home)).items()))
     for number in range(REPLICAS):
         failures += check_replica(number, (home / f"log-{number}").read_text(), [each[number] for each in history])
-    return [*failures, *check_work(home)]
+    return [*failures, *check_work(entries(home))]
 
 
 def main() -> int:
