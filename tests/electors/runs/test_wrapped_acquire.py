@@ -20,6 +20,12 @@ def is_free(coordinator: tenure.Coordinator, name: str) -> bool:
     return coordinator.state(name, consistent=True).leader is None
 
 
+def release_all(leases: list[tenure.Lease | None]) -> None:
+    """Otherwise, closing the coordinator would wait for them."""
+    for lease in filter(None, leases):
+        lease.release()
+
+
 def test_elector_calls_a_mock_that_checks_the_signature(tenure_fake: FakeCoordinator) -> None:
     with mock.patch.object(FakeCoordinator, "acquire", autospec=True, return_value=None) as acquire:
         assert tenure.LeaderElector(tenure_fake).run_if_leader("job", lambda: "ran") is None
@@ -42,6 +48,7 @@ def test_interrupt_in_a_wrapper_releases_the_electors_lease_and_no_other(kind: A
             kind(coordinator, options=tenure.ElectionOptions(auto_extend=True)).run_if_leader("job", int)
         eventually(functools.partial(is_free, coordinator, "job"))
         assert not is_free(coordinator, "wrapper")
+        release_all(own)
 
 
 @pytest.mark.parametrize("kind", [tenure.aio.LeaderElector, tenure.aio.StrategicLeaderElector])
@@ -97,6 +104,7 @@ def test_interrupted_run_leaves_the_leases_of_the_wrapper_and_the_action_alone()
         eventually(functools.partial(is_free, coordinator, "job"))
         assert not is_free(coordinator, "wrapper")
         assert not is_free(coordinator, "action")
+        release_all(own)
 
 
 def test_cancellation_in_a_wrapper_that_renames_the_lease_leaves_no_lease() -> None:
@@ -126,6 +134,7 @@ def test_failed_acquire_leaves_a_lease_of_the_same_name_on_another_backend_alone
         with mock.patch.object(coordinator, "acquire", during_a_migration), pytest.raises(tenure.Unavailable):
             tenure.LeaderElector(coordinator).run_if_leader("job", int)
         assert old.acquire("job", wait_time=0.2) is None
+        release_all(own)
 
 
 def test_wrapper_can_copy_its_arguments_after_the_grant(tenure_fake: FakeCoordinator) -> None:
