@@ -163,7 +163,7 @@ class StubCoordinator:
         return SimpleNamespace(leader=None if holder is None else SimpleNamespace(node_id=holder.node_id))
 
     def grant(self, kind: type[Any], name: str, options: dict[str, Any]) -> Any:
-        _, guard = detach_guard(options["lease_time"])
+        _, guard = detach_guard(options.get("lease_time"))
         self.acquired.append(options)
         if name in self.held:
             return None
