@@ -28,6 +28,7 @@ FOUND = {
     "a leader whose event loop was blocked at its election still yields": ("elections", "group", 576375217),
     "the success of one slot does not hide a timeout in another": ("elections", "group", 698466183),
     "keys spread when the backoff after a long outage ends": ("elections", "mixed", 831503063),
+    "keys that share a token are handed over at different times": ("elections", "routine", 228302506),
 }
 
 

@@ -102,11 +102,12 @@ class Judge:
     Attributes:
         freezes: when a worker was suspended, and when it woke up.
         overruns: when a function ignored that it was told to stop, and when it returned.
-        repeated_overruns: the same for a function with a pause, by its token. It begins with a heartbeat.
+        repeated_overruns: the same for a function with a pause, by its lease name and token, since keys that were
+            acquired together share a token. It begins with a heartbeat.
         kills: when the platform killed a worker whose call had outlasted the grace period.
         handovers: the shutdowns and step-downs. Preemptions and moves of keys are tenure's own decisions.
         stop_unset_at: for each worker and token, when the function last found that its ``stop`` was not set.
-        returns_after_stop: for a token, when a call with a pause completed although its ``stop`` was set.
+        returns_after_stop: by lease name and token, when a call with a pause completed although ``stop`` was set.
     """
 
     def __init__(self, script: Script) -> None:
@@ -115,12 +116,12 @@ class Judge:
         self.health: list[Health] = []
         self.freezes: list[tuple[float, float]] = []
         self.overruns: list[tuple[float, float]] = []
-        self.repeated_overruns: dict[int, tuple[float, float]] = {}
+        self.repeated_overruns: dict[tuple[str, int], tuple[float, float]] = {}
         self.kills: list[float] = []
         self.interruptions: list[Interruption] = []
         self.handovers: list[Handover] = []
         self.stop_unset_at: dict[tuple[str, int], float] = {}
-        self.returns_after_stop: dict[int, float] = {}
+        self.returns_after_stop: dict[tuple[str, int], float] = {}
         self._counts: Counter[str] = Counter()
         self._replicas = range(len(script.workers))
         self._faults = {each for phase in script.phases for each in phase.conditions if each in SICK}
@@ -455,7 +456,7 @@ class Judge:
 
     def _counts_as_success(self, entry: Entry) -> bool:
         """A call that returns after its ``stop`` was set is no success, because tenure cannot tell how far it got."""
-        return entry.done and entry.at < self.returns_after_stop.get(entry.token, math.inf) - CALL_S
+        return entry.done and entry.at < self.returns_after_stop.get((entry.name, entry.token), math.inf) - CALL_S
 
     def _has_too_few_workers(self, since: float, until: float) -> bool:
         script = self.script

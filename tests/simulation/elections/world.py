@@ -92,12 +92,12 @@ class SimulatedWorker(Worker):
     def record_unset_stop(self, token: int) -> None:
         self._world.judge.stop_unset_at[self.coordinator.node_id, token] = self.now()
 
-    def record_ignored_stop(self, token: int, *, is_done: bool) -> None:
+    def record_ignored_stop(self, name: str, token: int, *, is_done: bool) -> None:
         judge, now = self._world.judge, self.now()
-        began, _ = judge.repeated_overruns.get(token, (now, now))
-        judge.repeated_overruns[token] = began, now
+        began, _ = judge.repeated_overruns.get((name, token), (now, now))
+        judge.repeated_overruns[name, token] = began, now
         if is_done:
-            judge.returns_after_stop[token] = now
+            judge.returns_after_stop[name, token] = now
 
     def block(self, seconds: float) -> None:
         self._application.freeze(seconds)
