@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 import tenure
+from tenure.electors.leadership.term import Term
 from tenure.testing import FakeCoordinator, eventually
 from tests.electors.leadership.support_simulated import STOP, Replica, Service, consume, in_turn, problems_during
 
@@ -220,6 +221,28 @@ def test_lost_lease_still_cancels_the_function(service: Service) -> None:
     Replica(service, in_turn(work, consume)).process.cut_off_until = service.timeline.now + 15
     service.wait(20)
     assert endings == [asyncio.CancelledError]
+
+
+def test_lost_lease_does_not_interrupt_the_cleanup_of_the_source(
+    service: Service, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # With real threads, the event loop can cancel the function before the I/O thread has set its ``stop``.
+    monkeypatch.setattr(Term, "cancel_soon", lambda term: term.over.get_loop().call_soon(term.cancel))
+    events = []
+
+    async def numbers() -> AsyncIterator[int]:
+        try:
+            yield await Source().queue.get()
+        finally:
+            await asyncio.sleep(0.1)
+            events.append("closed")
+
+    async def work() -> None:
+        await read_all(STOP.get().iterate(numbers()))
+
+    Replica(service, in_turn(work, consume)).process.cut_off_until = service.timeline.now + 15
+    service.wait(20)
+    assert events == ["closed"]
 
 
 def test_heartbeat_that_is_refused_during_a_wait_is_raised(service: Service) -> None:
