@@ -220,7 +220,7 @@ class BaseCoordinator(BlockingApi):
     def ready(self, *, timeout: arguments.Seconds | None = None) -> bool:
         """Return whether the backend can currently grant leases, according to the server this client is connected to.
 
-        It is False during the wait after a recovery. After ``join``, it waits up to 3 seconds for a Raft leader, and
+        It is False during the wait after a recovery. After ``join``, it waits up to 4 seconds for a Raft leader, and
         then returns False. For the readiness probe of a replica, use ``rollout_ready``.
 
         Raises the same errors as ``state``.
