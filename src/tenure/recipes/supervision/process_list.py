@@ -98,10 +98,10 @@ class ProcessList:
         here: list[float] = []
         anywhere: list[float] = []
         for node_id, periods in by_node_id.items():
-            # For another node id, only its last lease counts. If it has taken a lease since an expiry, the process is
-            # alive, and had only lost its connection to the backend. This process's own node id is different, because
-            # this process has only just started. Earlier leases with that id belong to its predecessors, since a
-            # restarted container usually has the same host name and process id.
+            # For another node id, only its last lease counts. If it has taken a lease since an expiry, it may only
+            # have lost its connection to the backend, which cannot be told apart from a restart. For this process's
+            # own node id there is no such doubt, because this process has only just started. Earlier leases with that
+            # id belong to its predecessors, since a restarted container usually has the same host name and process id.
             crashes = _since_orderly_exit(periods) if node_id == self._node_id else periods[-1:]
             expiries = [each.until.timestamp() + offset for each in crashes if each.end == "expired" and each.until]
             anywhere += expiries
