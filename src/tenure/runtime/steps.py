@@ -7,7 +7,7 @@ call that may be blocking or awaitable, such as one to a database driver, throug
 from __future__ import annotations
 
 from collections.abc import Coroutine
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 T = TypeVar("T")
 
@@ -22,6 +22,6 @@ def without_loop(steps: Coroutine[Any, Any, T]) -> T:
     try:
         steps.send(None)
     except StopIteration as ended:
-        value: T = ended.value
-        return value
+        # Keep the value out of the variables. On Python 3.12, an exception inside it refers to this frame.
+        return cast(T, ended.value)
     raise AssertionError("a coroutine that runs without an event loop must not suspend")

@@ -7,6 +7,7 @@ The blocking forms cross between threads twice. ``BlockingService`` runs the tas
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import contextvars
 import threading
 from abc import ABC, abstractmethod
@@ -62,7 +63,13 @@ class ServiceTask(ABC):
         unstarted.note_started(self.name)
         inner = contextvars.copy_context()
         inner.run(_callers.set, (*_callers.get(), self))
-        self.task = inner.run(asyncio.get_running_loop().create_task, self._main(), name=f"tenure {self.name}")
+        self.task = inner.run(asyncio.get_running_loop().create_task, self._until_closed(), name=f"tenure {self.name}")
+
+    async def _until_closed(self) -> None:
+        # A cancellation closes the service, so the task ends normally. A cancelled task would keep its traceback, and
+        # on Python 3.12 that keeps the local variables of the code that runs the event loop.
+        with contextlib.suppress(asyncio.CancelledError):
+            await self._main()
 
     def stop(self) -> None:
         """Begin to close, without waiting."""
