@@ -11,6 +11,7 @@ import random
 import signal
 import sys
 import threading
+import time
 from pathlib import Path
 
 import tenure
@@ -50,7 +51,8 @@ class Worker:
             self._pause(self._rng.expovariate(1 / 0.02))
 
     def _pause(self, seconds: float) -> None:
-        self.stopped.wait(seconds)
+        # ``stopped.wait`` takes the event's lock, so a signal handler that sets the event meanwhile would deadlock.
+        time.sleep(seconds)
 
     def _one_round(self) -> None:
         if self._rng.random() < 0.1:
