@@ -11,7 +11,6 @@ import random
 import signal
 import sys
 import threading
-import time
 from pathlib import Path
 
 import tenure
@@ -52,7 +51,8 @@ class Worker:
 
     def _pause(self, seconds: float) -> None:
         # ``stopped.wait`` takes the event's lock, so a signal handler that sets the event meanwhile would deadlock.
-        time.sleep(seconds)
+        # ``time.sleep`` fails with EINVAL under libfaketime 0.9.10, which the test of wall clocks preloads.
+        threading.Event().wait(seconds)
 
     def _one_round(self) -> None:
         if self._rng.random() < 0.1:
