@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import gc
 import os
 import signal
@@ -56,9 +55,11 @@ class LeakCheck:
 
     def check(self) -> None:
         gc.collect()
-        with contextlib.suppress(AssertionError):
+        # One empty count is enough. A second one could see a passing request, such as an election's report.
+        try:
             eventually(lambda: not self.left(), 20.0)
-        assert self.left() == {}, self.left()
+        except AssertionError:
+            raise AssertionError(f"leaked: {self.left()}") from None
 
 
 async def _tasks() -> set[Any]:
