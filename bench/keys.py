@@ -11,7 +11,8 @@ import sys
 import tempfile
 import threading
 import time
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -19,8 +20,9 @@ import tenure
 from bench.report import ROOT, argument_parser, columns, print_line
 from tenure.core.limits import RENEWED_LEASE_S
 from tenure.recipes.supervision.service import MOVES_PER_STEP
-from tenure.recipes.supervisor import MAX_KEYS
+from tenure.recipes.supervision.settings import MAX_KEYS, OTHER_STORE_KEYS, STORE_KEYS
 from tenure.testing import eventually
+from tests.stores.support_servers import Redis
 from tests.system.preferred import backend
 
 DESCRIPTION = """\
@@ -31,7 +33,10 @@ The run fails if a process has over 300 threads, if a lease is lost, or if the o
 every key within the lease time plus 5 s, and the time to start the keys that each takes over. That is a second for
 every 1,000 keys, or as long for each key as the first start took, if the machine is slower than that.
 Keys beyond the processes' max_keys need not be served, but the health check must report them.
+
+With --alone, one process serves all keys for that long, and the run fails if it loses a lease.
 """
+BACKENDS = {"raft": MAX_KEYS, **STORE_KEYS, "sqlite": OTHER_STORE_KEYS}
 REPLICAS = 3
 THREADS_MAX = 300
 TAKEOVER_MAX_S = RENEWED_LEASE_S + 5
@@ -76,6 +81,7 @@ class Tally:
 def replica(address: str, tally: Tally, options: argparse.Namespace) -> None:
     keys = frozenset(f"tenant-{number}" for number in range(options.keys))
     coordinator = tenure.connect(address)
+    settings = {"pause": options.pause, "max_keys": options.max_keys}
 
     def work(key: str) -> None:
         tally.served(key)
@@ -87,17 +93,17 @@ def replica(address: str, tally: Tally, options: argparse.Namespace) -> None:
 
     threading.Thread(target=tally.publish, daemon=True).start()
     if options.asyncio:
-        asyncio.run(tenure.aio.Supervisor(coordinator, keys.copy, work_async, pause=options.pause).run())
+        asyncio.run(tenure.aio.Supervisor(coordinator, keys.copy, work_async, **settings).run())
     else:
-        tenure.serve(tenure.recipes.Supervisor(coordinator, keys.copy, work, pause=options.pause))
+        tenure.serve(tenure.Supervisor(coordinator, keys.copy, work, **settings))
 
 
 def read(files: list[Path]) -> list[dict[str, Any]]:
     return [json.loads(file.read_text()) for file in files if file.exists()]
 
 
-def seconds_until_shared(files: list[Path], keys: int) -> float:
-    keys = min(keys, len(files) * MAX_KEYS)
+def seconds_until_shared(files: list[Path], options: argparse.Namespace) -> float:
+    keys = min(options.keys, len(files) * options.max_keys)
 
     def is_shared() -> bool:
         shares = [each["keys"] for each in read(files)]
@@ -129,30 +135,58 @@ def report_of_excess(address: str) -> str:
     raise SystemExit("FAILED: the keys beyond max_keys are not reported")
 
 
-def run(options: argparse.Namespace) -> bool:
-    with tempfile.TemporaryDirectory() as home, backend(options.backend, Path(home)) as address, ExitStack() as stack:
-        files = [Path(home, f"replica-{number}") for number in range(REPLICAS)]
+@contextmanager
+def replicas(kind: str, count: int) -> Iterator[tuple[str, list[Path], subprocess.Popen[bytes]]]:
+    """Start a backend and the replicas. Yield its address, their files, and the process of the last one."""
+    with ExitStack() as stack:
+        home = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        if kind == "redis":
+            address = stack.enter_context(Redis().running()).url + "?grace=0"
+        elif kind == "sqlite":
+            address = f"sqlite:///{home}/tenure.db"
+        else:
+            address = stack.enter_context(backend(kind, home))
+        files = [home / f"replica-{number}" for number in range(count)]
         for file in files:
             command = [sys.executable, "-m", "bench.keys", *sys.argv[1:], "--replica", address, str(file)]
-            process = subprocess.Popen(command, cwd=ROOT)
-            stack.enter_context(process)
+            process = stack.enter_context(subprocess.Popen(command, cwd=ROOT))
             stack.callback(process.kill)
-        start_s = seconds_until_shared(files, options.keys)
+        yield address, files, process
+
+
+def run_alone(options: argparse.Namespace) -> bool:
+    with replicas(options.backend, 1) as (_, files, _):
+        start_s = seconds_until_shared(files, options)
+        [before] = read(files)
+        time.sleep(options.alone)
+        [after] = read(files)
+    cores = (after["CPU s"] - before["CPU s"]) / options.alone
+    print_line(
+        f"{'FAILED' if after['lost'] else 'PASSED'}: {before['keys']} keys were served {start_s:.1f} s after the "
+        f"start. The process used {cores:.2f} cores and {after['MiB']} MiB, and lost {after['lost']} leases."
+    )
+    return not after["lost"]
+
+
+def run(options: argparse.Namespace) -> bool:
+    with replicas(options.backend, REPLICAS) as (address, files, process):
+        start_s = seconds_until_shared(files, options)
         before = read(files)
         time.sleep(2 * RENEWED_LEASE_S)
         print_line(call_rate(before, read(files)))
-        if options.keys > REPLICAS * MAX_KEYS:
+        if options.keys > REPLICAS * options.max_keys:
             print_line(report_of_excess(address))
         process.kill()
-        takeover_s = seconds_until_shared(files[:-1], options.keys)
+        takeover_s = seconds_until_shared(files[:-1], options)
         counts = read(files)
     rows = [[str(number), *map(str, each.values())] for number, each in enumerate(counts, 1)]
     print_line("\n".join(columns(["replica", *counts[0]], rows)))
     steps = options.keys / REPLICAS / (REPLICAS - 1) / MOVES_PER_STEP
     limit_s = TAKEOVER_MAX_S + max(steps, start_s / (REPLICAS - 1))
+    served = min(options.keys, REPLICAS * options.max_keys)
     passed = takeover_s <= limit_s and all(each["threads"] <= THREADS_MAX and not each["lost"] for each in counts)
     print_line(
-        f"{'PASSED' if passed else 'FAILED'}: {min(options.keys, REPLICAS * MAX_KEYS)} of {options.keys} keys were "
+        f"{'PASSED' if passed else 'FAILED'}: {served} of {options.keys} keys were "
         f"served {start_s:.1f} s after the start, and {sum(each['keys'] for each in counts[:-1])} were served "
         f"{takeover_s:.1f} s after replica {REPLICAS} was killed (limit: {limit_s:.1f} s)"
     )
@@ -164,14 +198,17 @@ def main() -> None:
     parser.add_argument("--keys", type=int, default=10_000, help="number of keys (default 10,000)")
     parser.add_argument("--asyncio", action="store_true", help="use tenure.aio.Supervisor")
     parser.add_argument("--pause", type=float, default=1.0, help="seconds between two calls for a key (default 1)")
-    parser.add_argument("--backend", choices=("raft", "postgresql"), default="raft", help="(default raft)")
+    parser.add_argument("--backend", choices=BACKENDS, default="raft", help="(default raft)")
+    parser.add_argument("--max-keys", type=int, help="of each process (default: that of the backend)")
+    parser.add_argument("--alone", type=float, metavar="SECONDS", help="run one process for this long, and kill none")
     parser.add_argument("--replica", nargs=2, help=argparse.SUPPRESS)
     options = parser.parse_args()
+    options.max_keys = options.max_keys or BACKENDS[options.backend]
     if options.replica:
         address, file = options.replica
         replica(address, Tally(Path(file)), options)
     else:
-        sys.exit(not run(options))
+        sys.exit(not (run_alone if options.alone else run)(options))
 
 
 if __name__ == "__main__":

@@ -9,7 +9,9 @@ import platform
 import subprocess
 import sys
 import time
+from collections import defaultdict
 from collections.abc import Sequence
+from contextlib import suppress
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import TextIO
@@ -29,6 +31,25 @@ def cpu_s(pid: int) -> float:
     if error := ctypes.CDLL(None).clock_getcpuclockid(pid, ctypes.byref(clock)):
         raise OSError(error, os.strerror(error))
     return time.clock_gettime(clock.value)
+
+
+def memory_mib(pid: int) -> float:
+    """Return the proportional set size, which divides each shared page among the processes that use it."""
+    return int(Path(f"/proc/{pid}/smaps_rollup").read_text().partition("\nPss:")[2].split()[0]) / 1024
+
+
+def process_tree(pid: int) -> list[int]:
+    """Return a process and all its descendants, each before its children."""
+    children = defaultdict(list)
+    for process in Path("/proc").glob("[0-9]*"):
+        # Any process may exit meanwhile.
+        with suppress(FileNotFoundError, ProcessLookupError):
+            parent = (process / "stat").read_bytes().rpartition(b")")[2].split()[1]
+            children[int(parent)].append(int(process.name))
+    found = [pid]
+    for each in found:
+        found += children[each]
+    return found
 
 
 def _processor() -> str:

@@ -3,7 +3,7 @@
 // - A page or section whose title contains the whole query comes first.
 // - Several words usually describe a symptom, so a page of the runbook comes next if it has them all. Otherwise it
 //   would lose to every page that has one of the words in a heading. Among themselves, these pages keep their order.
-// - The pages about tenure's internals come last.
+// - The pages about tenure's internals come last, and so does the changelog, whose headings name many topics.
 var Scorer = {
   score: ([page, title, anchor, , score]) => {
     const query = (new URLSearchParams(location.search).get("q") || "").trim().toLowerCase();
@@ -14,7 +14,8 @@ var Scorer = {
     if (query.includes(" ") && (isInTitle || page.startsWith("docs/runbook"))) {
       return isInTitle ? score + 18 : 17 + score / 100;
     }
-    return /^docs\/(architecture|contributing|protocol|raft|storage|testing)$/.test(page) ? score - 12 : score;
+    const comesLast = /^(CHANGELOG|docs\/(architecture|contributing|protocol|raft|storage|testing))$/.test(page);
+    return comesLast ? score - 12 : score;
   },
   objNameMatch: 11,
   objPartialMatch: 6,

@@ -1,5 +1,5 @@
-# The quick and full tiers of tests. A pull request only runs the quick tier. The rest runs on main, on request, and for
-# a tag, whose release workflow calls this one. See docs/testing.md.
+# The quick and full tiers of tests. A pull request gets the linter, the type checker, the docs' build and the quick
+# tier. The rest runs on main, on request, and for a tag, whose release workflow calls this one. See docs/testing.md.
 name: CI
 
 on:
@@ -18,6 +18,25 @@ concurrency:
   cancel-in-progress: true
 
 jobs:
+  check:
+    strategy:
+      fail-fast: false
+      matrix:
+        # The type checker is part of the environment quick.
+        environment: [lint, quick, docs]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          persist-credentials: false
+          # The tests compare the stored samples with those of the release.
+          fetch-depth: 0
+      - uses: actions/setup-python@5fda3b95a4ea91299a34e894583c3862153e4b97 # v7.0.0
+        with:
+          python-version: "3.11"
+      - run: python -m pip install tox && tox -e ${{ matrix.environment }}
+
   quick:
     strategy:
       fail-fast: false
@@ -61,6 +80,8 @@ jobs:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
           persist-credentials: false
+          # The rolling upgrade builds the released commit.
+          fetch-depth: 0
       - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
         with:
           init-shell: none

@@ -15,24 +15,13 @@ from pathlib import Path
 import tenure
 from bench.peers import servers
 from bench.peers.locks import SECRET
-from bench.report import cpu_s
+from bench.report import cpu_s, memory_mib, process_tree
 from tenure.testing import eventually, free_ports
 
 REPLICAS = 3
 THREADS = 8
 WITH_NODE = ("embedded", "node-process")
 MARKER = "loading the library"
-
-
-def process_tree(pid: int) -> list[int]:
-    """Return a process and all its descendants, each before its children."""
-    found = [pid]
-    for process in Path("/proc").glob("[0-9]*"):
-        # Any process may exit meanwhile.
-        with suppress(FileNotFoundError, ProcessLookupError):
-            if f"\nPPid:\t{pid}\n" in (process / "status").read_text():
-                found += process_tree(int(process.name))
-    return found
 
 
 class Replica:
@@ -92,9 +81,7 @@ class Replica:
         return sum(map(int, re.findall(r"import time: +(\d+)", log))) / 1000
 
     def memory_mib(self) -> float:
-        """The proportional set size, which divides each shared page among the processes that use it."""
-        summaries = (Path(f"/proc/{pid}/smaps_rollup").read_text() for pid in self.pids)
-        return sum(int(text.partition("\nPss:")[2].split()[0]) for text in summaries) / 1024
+        return sum(map(memory_mib, self.pids))
 
     def cpu_s(self) -> float:
         return sum(map(cpu_s, self.pids))

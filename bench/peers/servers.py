@@ -113,9 +113,9 @@ def start_redis(stack: ExitStack, directory: Path, *options: str) -> str:
 
 
 @contextmanager
-def redis(directory: Path) -> Iterator[Leader]:
+def redis(directory: Path, options: Sequence[str] = ()) -> Iterator[Leader]:
     with ExitStack() as stack:
-        address = start_redis(stack, directory)
+        address = start_redis(stack, directory, *options)
         # Initialize the store as ``tenure init`` does, so that the first lease is granted without a wait.
         prepare(lookup.find(f"redis://{address}"), READY_WITHIN_S)
         yield lambda: address

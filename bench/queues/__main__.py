@@ -22,7 +22,7 @@ from tests.system.billing.workers import BACKENDS
 LIBRARIES = ("tenure", "procrastinate", "pgqueuer", "dbos")
 PEERS = LIBRARIES[1:]
 DEFAULT_PARTS = ("throughput", "raft", "submit", "latency")
-PARTS = (*DEFAULT_PARTS, "kill", "brief")
+PARTS = (*DEFAULT_PARTS, "kill", "brief", "customers")
 WORK_S = 0.05
 
 Results = dict[Measurement, dict[str, list[float]]]
@@ -43,6 +43,9 @@ These parts only run if you name them in --parts:
 
   kill        the time from the SIGKILL of a worker until its run starts on another worker
   brief       only two rows of the throughput: an empty task with the defaults, and one step
+  customers   four workers, and runs that must not overlap for one customer: tenure's resources= on PostgreSQL and Raft,
+              Procrastinate's lock= and DBOS's partitioned queues. It measures how long another customer's run waits
+              beside one customer's backlog, the gaps and requests within that backlog, and the rate with 100 customers.
 
 Use an otherwise idle machine. The other libraries are installed into build/peers/ if your environment lacks them.
 """
@@ -88,8 +91,22 @@ def plan(options: argparse.Namespace) -> list[Measurement]:
         "latency": [Measurement("submit to start, median", "latency", options.samples)],
         "kill": [Measurement("kill to resume, median", "kill", options.kills, Load(workers=2))],
     }
+    parts["customers"] = customers_plan(runs, width)
     parts["brief"] = [each for each in parts["throughput"] if each.load == Load() or each.load.step]
     return [each for part, measurements in parts.items() if part in options.parts for each in measurements]
+
+
+def customers_plan(runs: int, width: int) -> list[Measurement]:
+    one = Load(width, workers=4, customers=1)
+    slow = one._replace(work_s=1.0)
+    rows = [
+        Measurement(f"another customer's start, right after {runs} submits", "burst", runs, slow),
+        Measurement(f"another customer's start, beside {runs} waiting", "beside", runs, slow),
+        Measurement("gap between one customer's runs, 95th percentile", "gap", runs, one),
+        *(Measurement(f"requests per run, {size} waiting", "requests", size, one) for size in (runs // 10, runs)),
+        Measurement("runs/s, 100 customers", "complete", runs, one._replace(customers=100)),
+    ]
+    return [*rows, *(each._replace(title=f"on Raft: {each.title}", on_raft=True) for each in rows)]
 
 
 def entrants(options: argparse.Namespace) -> dict[str, tuple[str, Path]]:
@@ -118,12 +135,14 @@ def measure(server: DurablePostgres, options: argparse.Namespace) -> Results:
 
 
 def is_rate(measurement: Measurement) -> bool:
-    return measurement.kind not in ("latency", "kill")
+    return measurement.kind in ("complete", "submit", "submit_many")
 
 
 def shown(measurement: Measurement, value: float) -> str:
     if is_rate(measurement):
         return f"{value:.0f}"
+    if measurement.kind == "requests":
+        return f"{value:.1f}"
     return f"over {RESUME_WITHIN_S:.0f} s" if value == math.inf else f"{value * 1000:.1f} ms"
 
 

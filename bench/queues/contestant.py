@@ -23,20 +23,25 @@ from bench.queues.setting import Load, Setting
 TENURE = "bench.queues.with_tenure"
 # Only these libraries have steps.
 WITH_STEPS = (TENURE, "bench.queues.with_dbos")
+# Only these can keep one customer's runs apart.
+WITH_CUSTOMERS = (*WITH_STEPS, "bench.queues.with_procrastinate")
+SETTLE_S = 3.0
 
 
 class Measurement(NamedTuple):
     """One row of the table. ``size`` is the number of runs, samples or kills."""
 
     title: str
-    kind: Literal["complete", "submit", "submit_many", "latency", "kill"]
+    kind: Literal["complete", "submit", "submit_many", "latency", "kill", "burst", "beside", "gap", "requests"]
     size: int
     load: Load = Load()
     on_raft: bool = False
 
     def applies_to(self, program: str) -> bool:
-        if self.on_raft:
+        if self.on_raft or self.kind == "requests":
             return program == TENURE
+        if self.load.customers:
+            return program in WITH_CUSTOMERS
         return not self.load.step or program in WITH_STEPS
 
 
@@ -86,4 +91,8 @@ def _measure(program: str, measurement: Measurement, database: str) -> float | N
         if kind in ("submit", "submit_many"):
             return bench.submit_rate(size, bulk=kind == "submit_many")
         stack.enter_context(bench.workers(load.workers))
+        if kind in ("burst", "beside"):
+            return bench.beside_backlog(size, SETTLE_S if kind == "beside" else 0.0)
+        if kind in ("gap", "requests"):
+            return bench.gap(size) if kind == "gap" else bench.requests_per_run(size)
         return bench.latency(size) if kind == "latency" else bench.resumption(size) or math.inf

@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from multiprocessing.connection import Connection
 from multiprocessing.process import BaseProcess
 
-from bench.queues.setting import Client, Setting, Start
+from bench.queues.setting import OTHER_CUSTOMERS, Client, Setting, Start
 
 PATIENCE_S = 120.0
 # A time limit, because a library that polls would take too long for all samples.
@@ -24,6 +24,7 @@ SAMPLING_S = 3.0
 DRAINED_POLL_S = 0.01
 FILLING_THREADS = 4
 RESUME_WITHIN_S = 20.0
+GAPS = 200
 
 
 def wait_until(condition: Callable[[], object], what: str) -> None:
@@ -127,6 +128,32 @@ class Bench:
             # Polling only begins now, so that it does not slow the workers down.
             wait_until(self._client.is_drained, f"{self._setting.program} has completed every run")
             return runs / (time.monotonic() - began)
+
+    def _submit_backlog(self, runs: int) -> None:
+        assert self._client.submit_many is not None
+        self._client.submit_many(self._take(runs))
+
+    def beside_backlog(self, runs: int, after_s: float) -> float:
+        """Return the seconds until another customer's run starts, if it is submitted ``after_s`` after a backlog."""
+        self._time_one(OTHER_CUSTOMERS)
+        self._submit_backlog(runs)
+        time.sleep(after_s)
+        return self._time_one(OTHER_CUSTOMERS + 1)[0]
+
+    def gap(self, runs: int) -> float:
+        """Return the 95th percentile of the seconds between the first starts of one customer's backlog."""
+        self._submit_backlog(runs)
+        times = [self._await_start(bool).at for _ in range(3)]
+        while len(times) < min(runs, GAPS) and times[-1] < times[0] + 3 * SAMPLING_S:
+            times.append(self._await_start(bool).at)
+        gaps = [after - before for before, after in itertools.pairwise(times)]
+        return statistics.quantiles(gaps, n=20, method="inclusive")[-1]
+
+    def requests_per_run(self, runs: int) -> float:
+        """Drain a backlog, and count each worker's requests from its own start until that of its last run."""
+        self._submit_backlog(runs)
+        starts = [self._await_start(bool) for _ in range(runs)]
+        return sum({each.pid: each.requests for each in starts}.values()) / runs
 
     def resumption(self, kills: int) -> float | None:
         """Return the median seconds from a SIGKILL until the run restarts on another worker, or None on a timeout."""

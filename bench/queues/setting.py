@@ -21,12 +21,17 @@ import psycopg
 
 # Runs with a negative number take this long, so that their worker can be killed meanwhile.
 LONG_RUN_S: Final = 3600.0
+# Each run from this number on belongs to a customer of its own.
+OTHER_CUSTOMERS: Final = 1_000_000
+# One entry for each request of this process, if its library counts them.
+requests: Final[list[None]] = []
 
 
 class Start(NamedTuple):
     number: int
     pid: int
     at: float
+    requests: int
 
 
 class Client(NamedTuple):
@@ -49,12 +54,14 @@ class Load(NamedTuple):
         concurrency: how many runs a worker executes concurrently. None leaves the library's default.
         step: whether a run does its work inside a step.
         work_s: how long a run sleeps.
+        customers: if not 0, the runs belong to this many customers in turn, and one customer's runs must not overlap.
     """
 
     concurrency: int | None = None
     step: bool = False
     work_s: float = 0.0
     workers: int = 1
+    customers: int = 0
 
 
 @dataclass(frozen=True)
@@ -73,6 +80,9 @@ class Setting:
     def limit(self, option: str) -> dict[str, Any]:
         return {} if self.load.concurrency is None else {option: self.load.concurrency}
 
+    def customer(self, number: int) -> str:
+        return f"customer/{number if number >= OTHER_CUSTOMERS else number % self.load.customers}"
+
     @contextmanager
     def finds_nothing(self, query: str) -> Iterator[Callable[[], bool]]:
         """Yield a function that returns whether an SQL query has no rows."""
@@ -81,7 +91,7 @@ class Setting:
 
     def started(self, number: int) -> float:
         """Report that a run has started, and return how long it must take."""
-        self.reports.send(Start(number, os.getpid(), time.monotonic()))
+        self.reports.send(Start(number, os.getpid(), time.monotonic(), len(requests)))
         return LONG_RUN_S if number < 0 else self.load.work_s
 
     def execute(self, number: int) -> None:

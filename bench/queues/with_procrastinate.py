@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
 import procrastinate
@@ -18,11 +18,21 @@ def client(setting: Setting) -> Iterator[Client]:
     with app.open(), setting.finds_nothing(unfinished) as is_drained:
         app.schema_manager.apply_schema()
         task = app.configure_task("task")
-        yield Client(
-            lambda number: task.defer(number=number),
-            lambda numbers: task.batch_defer(*({"number": number} for number in numbers)),
-            is_drained,
-        )
+
+        def submit(number: int) -> None:
+            locked = app.configure_task("task", lock=setting.customer(number)) if setting.load.customers else task
+            locked.defer(number=number)
+
+        def submit_many(numbers: Sequence[int]) -> None:
+            if not setting.load.customers:
+                task.batch_defer(*({"number": number} for number in numbers))
+                return
+            jobs = [
+                app.configure_task("task", lock=setting.customer(each)).make_new_job(number=each) for each in numbers
+            ]
+            app.job_manager.batch_defer_jobs(jobs)
+
+        yield Client(submit, submit_many, is_drained)
 
 
 def work(setting: Setting, ready: Callable[[], object]) -> None:

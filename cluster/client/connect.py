@@ -50,9 +50,10 @@ class ContactRequest(OperationRequest):
             self._dispatcher.withdraw(self)
 
 
-def open_client(connector: TcpConnector, **options: Any) -> RaftBackend:
+def open_client(connector: TcpConnector, address: str = "", **options: Any) -> RaftBackend:
     """Open a client for nodes that run in other processes. ``options`` are passed to ``RaftBackend``."""
     client = RaftBackend(connector, **options)
+    client.address = address
     client.shutdown.close_when_unreferenced(client)
     return client
 
@@ -89,4 +90,5 @@ def opener(
     check_threads()
     if wait:
         _contact(RaftBackend(connector, timeout=timeout_s, role=role), addresses or [str(discovery)])
-    return functools.partial(open_client, connector, timeout=timeout_s, role=role, node_id=node_id)
+    address = ",".join(sorted(addresses)) or str(discovery)
+    return functools.partial(open_client, connector, address, timeout=timeout_s, role=role, node_id=node_id)

@@ -24,6 +24,9 @@ SECRETS_FILE_MAX_BYTES: Final = 4 * SECRET_MAX_BYTES
 _FORMS: Final = f"pass a secret or a list of secrets, or a mapping whose keys are among {', '.join(ROLES)}"
 # Any line of a list admits its owner in every role, so it must not be a mistyped 'role: SECRET' or a PEM header.
 _NOT_A_BARE_SECRET: Final = re.compile("|".join([r"[\s:]", *ROLES]), re.IGNORECASE)
+# Random bytes have such a line in about one of a billion files.
+_LINE_WITH_ROLE: Final = re.compile(rf"\s*({'|'.join(ROLES)})\s*:".encode(), re.IGNORECASE)
+_LINE_WITH_SECRET: Final = re.compile(rb"\s*(?![#\s])[ -~]{%d,}\s*" % SECRET_MIN_BYTES)
 _PASS_THE_CONTENTS: Final = (
     "pass the file's contents, as in secret=Path(...).read_text(), or put its path in TENURE_SECRET_FILE or "
     "--secret-file; generate a secret with 'openssl rand -hex 32'"
@@ -144,7 +147,8 @@ def parse_secrets(data: bytes, where: str) -> Secrets:
         where: the source of the data, for error messages.
 
     Raises:
-        UsageError: the data or a secret is too long, a secret is too short, or a line has an unknown role.
+        UsageError: the data or a secret is too long, a secret is too short, a line has an unknown role, or the data
+            is text in another encoding.
     """
     if len(data) > SECRETS_FILE_MAX_BYTES:
         raise UsageError(
@@ -153,6 +157,7 @@ def parse_secrets(data: bytes, where: str) -> Secrets:
         )
     text = _as_text(data)
     if text is None:
+        _refuse_undecodable_text(data, where)
         return _for_all_roles([_checked(data.strip(), where)])
     numbered = [(number, line.strip()) for number, line in enumerate(text.splitlines(), 1)]
     lines = [(number, line) for number, line in numbered if line and not line.startswith("#")]
@@ -172,6 +177,25 @@ def parse_secrets(data: bytes, where: str) -> Secrets:
             )
         found.append((role, _checked(secret.strip().encode(), f"{where}, line {number}")))
     return Secrets(found)
+
+
+def _refuse_undecodable_text(data: bytes, where: str) -> None:
+    """Raise UsageError if the data has lines with secrets. As one binary secret, it would grant every role."""
+    # UTF-16 has a zero beside each ASCII character.
+    lines = data.replace(b"\0", b"").replace(codecs.BOM_UTF8, b"").splitlines()
+    has_role = any(map(_LINE_WITH_ROLE.match, lines))
+    has_several_lines = sum(1 for line in lines if line.strip()) > 1
+    if has_role or (has_several_lines and any(map(_LINE_WITH_SECRET.fullmatch, lines))):
+        number = next((at for at, line in enumerate(data.splitlines(), 1) if not _is_plain(line, first=at == 1)), 1)
+        raise UsageError(
+            f"{where}, line {number} has a character that is invisible or is not in UTF-8",
+            "remove the character, or save the file as UTF-8; if the group already runs with this file, replace it on "
+            "all nodes and clients together",
+        )
+
+
+def _is_plain(line: bytes, *, first: bool) -> bool:
+    return _as_text(line) is not None and (first or not line.startswith(codecs.BOM_UTF8))
 
 
 def _for_all_roles(secrets: Iterable[bytes]) -> Secrets:

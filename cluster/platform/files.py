@@ -15,6 +15,7 @@ from typing import Final
 
 from tenure.cluster._file import WritableFile
 from tenure.cluster.platform.ports import File
+from tenure.runtime.directories import sync_directory
 from tenure.runtime.errors import CoordinationError, UsageError
 from tenure.runtime.forks import release_after_fork
 
@@ -100,15 +101,6 @@ class RealFile(WritableFile):
 
     def close(self) -> None:
         os.close(self._fd)
-
-
-def sync_directory(path: str) -> None:
-    """Sync a directory, so that file creations, renames and deletions survive a power failure. Raises OSError."""
-    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)
 
 
 def create_directory(directory: str) -> None:

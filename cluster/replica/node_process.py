@@ -99,7 +99,9 @@ def _decode_config(fields: dict[str, Any], discover: Callable[[], object]) -> No
         else fields["discover"] and parse_discover(fields["discover"]),
         "cluster_id": bytes.fromhex(fields["cluster_id"]),
     }
-    return NodeConfig(**decoded)
+    # This process runs the installed release, whose settings may differ from those of its long-running parent.
+    known = {field.name for field in dataclasses.fields(NodeConfig)}
+    return NodeConfig(**{name: value for name, value in decoded.items() if name in known})
 
 
 def _interpreter() -> str:

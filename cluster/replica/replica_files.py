@@ -41,6 +41,8 @@ NODE: Final = "lock.node"
 # The file keeps its size, so that rewriting it needs no space on a full disk.
 NOTE_BYTES: Final = 8192
 _TEXT_MAX: Final = 600
+# Earlier releases refuse to join a replica unless it has their default for the setting ``election``.
+_EARLIER_SETTINGS: Final = {"election": "22176497"}
 _ERRORS: Final = {
     kind.__name__: kind
     for kind in (
@@ -147,12 +149,14 @@ class ReplicaFiles(Processes):
 
     def _compare_settings(self) -> None:
         theirs = self.refresh() or self._settings
-        if different := [name for name, digest in self._settings.items() if theirs.get(name) != digest]:
+        # During a server's reload, the processes may have different releases, and know different settings.
+        if different := [name for name, digest in self._settings.items() if theirs.get(name, digest) != digest]:
             where = "this address" if self._ephemeral else f"data directory {self._directory!r}"
             raise UsageError(
                 f"{where} is in use by another node, with different settings: {', '.join(different)}",
                 "use the same settings in all processes of a replica, and a separate data directory for each replica",
             )
+        self._settings |= theirs
 
     # The shared state. It is accessed by path, because the file that this process has locked may have been deleted.
 
@@ -192,7 +196,8 @@ class ReplicaFiles(Processes):
     def publish(self, **changes: Any) -> None:
         state = self.state = replace(self.state, **changes)
         fields = {
-            "pid": process_id(), "settings": self._settings, "started_at": state.started_at, "address": state.address,
+            "pid": process_id(), "settings": _EARLIER_SETTINGS | self._settings,
+            "started_at": state.started_at, "address": state.address,
             "cluster_id": state.cluster_id.hex(), "ready": state.ready, "drained": state.drained,
             "predecessors": [each.hex() for each in state.predecessors], "rollout_ready": state.rollout_ready,
             "problem": state.problem and encode_error(state.problem), "managed": state.managed,

@@ -16,7 +16,7 @@ from typing import Any, Final
 from tenure.cluster.client import operations
 from tenure.cluster.client.backend import RaftBackend
 from tenure.cluster.client.link.connector import TcpConnector
-from tenure.cluster.config import ANY_HOSTS, NodeConfig
+from tenure.cluster.config import ANY_HOSTS, READY_TIMEOUT_S, NodeConfig
 from tenure.cluster.net.discovery import Discovery
 from tenure.cluster.net.tls import Credentials
 from tenure.cluster.platform.ancestors import joined_ancestor, marking_children
@@ -361,8 +361,15 @@ class ReplicaBackend(RaftBackend):
             at_close=shared.close,
             shutdown=partial(Shutdown, drain=shared),
         )
+        self._files = shared.files
+        self._forms_until = io.env.clock() + (0.0 if config.discover is None else READY_TIMEOUT_S)
         self.embedded_address = config.address
         self.group.rollout_ready = shared.files.is_rollout_ready
+
+    def default_timeout_s(self) -> float:
+        # With ``discover``, ``join`` does not wait for the group to form, so the first requests do.
+        forming_s = 0.0 if self._files.state.cluster_id else max(0.0, self._forms_until - self.loop.clock())
+        return self.timeout_s + forming_s
 
     def ready(self, timeout_s: float) -> Call[bool]:
         return self.request(operations.LEADER_READY, min(timeout_s, operations.ELECTION_WAIT_S))

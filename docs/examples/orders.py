@@ -50,7 +50,7 @@ def resolve_doubts(jobs):
     for state in runs:
         if doubt := state.doubt:
             sent = bool(sql("SELECT 1 FROM mails WHERE key = ?", doubt.key))
-            jobs.resolve("orders", state.id, done=sent, token=doubt.token)
+            jobs.resolve("orders", state.id, done=sent, result=None, token=doubt.token)
     return not runs and bool(sql("SELECT 1 FROM mails WHERE order_id = 40"))
 
 

@@ -7,17 +7,13 @@ from stage import run, sql, three_workers, wait_for
 import tenure
 
 SCHEMA = """
-CREATE TABLE tenants (name PRIMARY KEY, active DEFAULT 1, total DEFAULT 0, cursor DEFAULT 0, token DEFAULT 0, pid);
+CREATE TABLE tenants (name PRIMARY KEY, active DEFAULT 1, total DEFAULT 0, token DEFAULT 0, pid);
 CREATE TABLE sales (id INTEGER PRIMARY KEY, tenant, amount);
 INSERT INTO tenants (name) VALUES ('acme'), ('globex');
 """
-# One statement updates both the total and the cursor, so no sale is counted twice. The fencing token rejects writes
-# from a previous lease holder.
-ADD_NEXT_SALE = """
-UPDATE tenants SET total = total + sale.amount, cursor = sale.id, token = ?2, pid = ?3
-FROM (
-    SELECT id, amount FROM sales JOIN tenants ON name = tenant WHERE name = ?1 AND id > cursor ORDER BY id LIMIT 1
-) AS sale
+# The fencing token keeps a previous lease holder from overwriting the total.
+UPDATE_TOTAL = """
+UPDATE tenants SET total = (SELECT coalesce(sum(amount), 0) FROM sales WHERE tenant = ?1), token = ?2, pid = ?3
 WHERE name = ?1 AND token <= ?2
 """
 
@@ -29,7 +25,7 @@ def work():
         return sql("SELECT name FROM tenants WHERE active")
 
     def aggregate(tenant):
-        sql(ADD_NEXT_SALE, tenant, tenure.assert_leader().token, os.getpid())
+        sql(UPDATE_TOTAL, tenant, tenure.assert_leader().token, os.getpid())
 
     supervisor = tenure.Supervisor(coordinator, tenants, aggregate, refresh=0.2, pause=0.05, lease_time=4)
     tenure.serve(coordinator, supervisor)
@@ -42,15 +38,17 @@ def sell(tenant, times):
 
 def show():
     with three_workers(SCHEMA) as workers:
-        sell("acme", 30)
+        sell("acme", 5)
         sell("globex", 5)
         workers.kill("SELECT pid FROM tenants WHERE name = 'acme' AND total >= 50")
+        sell("acme", 25)
         wait_for("SELECT total >= 50 FROM tenants WHERE name = 'globex'")
         sql("UPDATE tenants SET active = 0 WHERE name = 'globex'")
         sql("INSERT INTO tenants (name) VALUES ('initech')")
-        sell("initech", 20)
+        sell("initech", 5)
         workers.kill("SELECT pid FROM tenants WHERE name = 'initech' AND total >= 50")
-        wait_for("SELECT min(cursor = (SELECT max(id) FROM sales WHERE tenant = name)) FROM tenants")
+        sell("initech", 15)
+        wait_for("SELECT min(total = (SELECT sum(amount) FROM sales WHERE tenant = name)) FROM tenants")
         print(*sql("SELECT name || ': ' || total FROM tenants ORDER BY name"), sep="\n")
 
 

@@ -18,7 +18,7 @@ import tenure
 from tenure.testing import eventually
 
 SCHEMA = """
-CREATE TABLE webhooks (id INTEGER PRIMARY KEY AUTOINCREMENT, url, body, sent DEFAULT 0);
+CREATE TABLE webhooks (id TEXT PRIMARY KEY DEFAULT (hex(randomblob(16))), url, body, sent DEFAULT 0);
 CREATE TABLE received (key TEXT UNIQUE, body, pid);
 """
 
@@ -48,8 +48,9 @@ def work():
     @tenure.scheduled(coordinator, "outbox", every=1, lease_time=4)
     def poll(due):
         for pk in sql("SELECT id FROM webhooks WHERE NOT sent"):
-            # This is a no-op if the row already has a run, even a failed one.
-            deliver.submit(str(pk), pk)
+            # This is a no-op if the row already has a run, even a failed one. The row's id is random, because a
+            # database that is reset or restored would issue a serial number again.
+            deliver.submit(pk, pk)
 
     tenure.serve(coordinator, deliver, poll)
 
@@ -95,7 +96,8 @@ def show():
         print(*sql("SELECT count(*) || ' webhooks received for ' || count(DISTINCT body) || ' orders' FROM received"))
         eventually(lambda: list(coordinator.jobs.runs("webhook", state="failed")), 60, "the last webhook has failed")
         for failed in coordinator.jobs.runs("webhook", state="failed"):
-            print(f"webhook {failed.id} failed after {failed.attempts} attempts: {failed.error}")
+            (body,) = sql("SELECT body FROM webhooks WHERE id = ?", failed.id)
+            print(f"the webhook for {body} failed after {failed.attempts} attempts: {failed.error}")
         server.shutdown()
 
 

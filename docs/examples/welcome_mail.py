@@ -69,7 +69,7 @@ def finish(jobs, name):
         for state in runs:
             if doubt := state.doubt:
                 sent = bool(sql("SELECT 1 FROM mails WHERE key = ?", doubt.key))
-                jobs.resolve(name, state.id, done=sent, token=doubt.token)
+                jobs.resolve(name, state.id, done=sent, result=None, token=doubt.token)
         return not runs
 
     eventually(resolve_doubts, 60, f"all runs of {name} have finished")

@@ -89,10 +89,10 @@ class AsyncCoordinator(AsyncBaseCoordinator):
     >>> import asyncio, tenure
     >>> async def main() -> str:
     ...     async with tenure.aio.local() as coordinator:
-    ...         async with await coordinator.acquire("nightly-report") as lease:
+    ...         async with await coordinator.acquire("reindex") as lease:
     ...             return lease.name
     >>> asyncio.run(main())
-    'nightly-report'
+    'reindex'
     """
 
     _blocking: Coordinator

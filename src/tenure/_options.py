@@ -10,7 +10,7 @@ import argparse
 import os
 import re
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from tenure._settings import CONNECT, TLS, Option, client_target, in_namespace, tls_of
 from tenure.runtime.errors import UsageError
@@ -19,12 +19,16 @@ if TYPE_CHECKING:
     from tenure._connect_raft import Tls
     from tenure._coordinator import AsyncCoordinator, Coordinator
 
+# Marks a word as positional. No word of a command line can contain it.
+_OPERAND: Final = "\0"
+
 
 class Parser(argparse.ArgumentParser):
     """An argument parser that raises UsageError instead of exiting.
 
     Attributes:
         surplus: the hint to show for unexpected positional arguments, instead of "unrecognized arguments".
+        advice: the start of the hint for any other error, which then refers to the help.
     """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -33,15 +37,30 @@ class Parser(argparse.ArgumentParser):
         super().__init__(*args, **kwargs)
         self.options: list[Option] = []
         self.surplus = ""
+        self.advice = ""
+
+    def parse_with_operands(self, argv: Sequence[str], operands: Sequence[str]) -> argparse.Namespace:
+        """Parse ``argv``, and then ``operands`` as positional strings, even if they begin with a dash.
+
+        ``parse_intermixed_args`` does not honor ``--`` in all versions of Python.
+        """
+        found = self.parse_intermixed_args([*argv, *(_OPERAND + word for word in operands)])
+        for name, value in vars(found).items():
+            if isinstance(value, str):
+                setattr(found, name, value.removeprefix(_OPERAND))
+            elif isinstance(value, list):
+                setattr(found, name, [word.removeprefix(_OPERAND) for word in value])
+        return found
 
     def error(self, message: str) -> NoReturn:
+        message = message.replace(_OPERAND, "")
         surplus = message.removeprefix("unrecognized arguments: ")
         if self.surplus and surplus != message and not surplus.startswith("-"):
             raise UsageError(f"unexpected argument {surplus!r}", self.surplus)
         if surplus != message and surplus.startswith("-"):
             # Show only the name of a misspelled option, because its value may be a password.
             message = f"unrecognized arguments: {re.split('[ =]', surplus)[0]}"
-        raise UsageError(message, f"see '{self.prog} --help'")
+        raise UsageError(message, f"{self.advice}see '{self.prog} --help'")
 
     def add_options(self, options: Sequence[Option]) -> None:
         for option in options:

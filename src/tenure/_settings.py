@@ -18,6 +18,7 @@ from tenure.runtime.address import REDIS_SOCKET_HINT, Address
 from tenure.runtime.errors import UsageError
 from tenure.runtime.forks import delaying_forks
 from tenure.runtime.switches import switch_is_on
+from tenure.runtime.unexpanded import literal_name, literal_path, variable_text
 
 if TYPE_CHECKING:
     from tenure.cluster.net.secrets import Secrets
@@ -47,6 +48,7 @@ class Option:
         named: overrides the variable name, for options whose default variable already has another meaning.
         choice: options with the same ``choice`` are alternatives, of which only one gets a value: the one on the
             command line, or else the first whose variable is set. Any of them satisfies ``required``.
+        is_for_shell: a shell reads the value, so it may be in quotes.
     """
 
     flag: str
@@ -58,6 +60,7 @@ class Option:
     choices: tuple[str, ...] = ()
     named: str = ""
     choice: str = ""
+    is_for_shell: bool = False
 
     @property
     def dest(self) -> str:
@@ -69,8 +72,9 @@ class Option:
 
     def text_in(self, environ: Variables) -> str:
         """Return the variable's text. An empty variable counts as unset, because that is how systemd resets one."""
-        # Environment files may have Windows line endings.
-        return environ.get(self.variable, "").strip()
+        if self.is_for_shell:
+            return environ.get(self.variable, "").strip()
+        return variable_text(self.variable, environ)
 
     def value_in(self, environ: Variables) -> Any:
         """Return the variable's value, or else the default. Raises UsageError."""
@@ -156,7 +160,7 @@ def read_secrets(path: str) -> Secrets:
     with delaying_forks():
         from tenure.cluster.net import secrets
 
-    return secrets.read_secrets(path)
+    return secrets.read_secrets(literal_path(path))
 
 
 # Options shared by several commands.
@@ -173,11 +177,11 @@ TLS: tuple[Option, ...] = (
     Option(
         "--tls-cert",
         "PEM file with this process's optional certificate; needs --tls-key and --tls-ca",
-        str,
+        literal_path,
         metavar="FILE",
     ),
-    Option("--tls-key", "PEM file with the certificate's unencrypted private key", str, metavar="FILE"),
-    Option("--tls-ca", "PEM file with the CA that signed the peers' certificates", str, metavar="FILE"),
+    Option("--tls-key", "PEM file with the certificate's unencrypted private key", literal_path, metavar="FILE"),
+    Option("--tls-ca", "PEM file with the CA that signed the peers' certificates", literal_path, metavar="FILE"),
 )
 CONNECT = Option(
     "--connect",
@@ -195,7 +199,10 @@ DISCOVER = Option(
     choice="target",
 )
 NODE_ID = Option(
-    "--node-id", "name of this lease holder; must differ between replicas (default: HOST:PID)", str, metavar="NAME"
+    "--node-id",
+    "name of this lease holder; must differ between replicas (default: HOST:PID)",
+    literal_name,
+    metavar="NAME",
 )
 TIMEOUT = Option("--timeout", "seconds to wait for a response from the backend", seconds(0.05, 3600), 5.0, metavar="S")
 
@@ -224,7 +231,9 @@ NODE: tuple[Option, ...] = (
     DISCOVER,
     Option("--voters", "number of voters in a new group with --discover", int, 3, choices=("3", "5", "7")),
     Option("--replace-after", "seconds until a spare replaces a silent voter", seconds(1, 86_400), 30.0, metavar="S"),
-    Option("--zone", "failure domain, over which new voters are spread (default: this host)", str, metavar="NAME"),
+    Option(
+        "--zone", "failure domain, over which new voters are spread (default: this host)", literal_name, metavar="NAME"
+    ),
     Option("--cluster-id", "use only the group with this id, and never form a new one", str, metavar="ID"),
     Option(
         "--drain-timeout",
@@ -240,7 +249,7 @@ NODE: tuple[Option, ...] = (
         address,
         metavar="HOST:PORT",
     ),
-    Option("--data-dir", "directory for the node's data (default: ./tenure-data/ADDRESS)", str, metavar="DIR"),
+    Option("--data-dir", "directory for the node's data (default: ./tenure-data/ADDRESS)", literal_path, metavar="DIR"),
     Option("--ephemeral", "keep all data in memory; after a restart, the node copies it from the other nodes"),
     Option(
         "--durability",

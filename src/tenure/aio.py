@@ -3,10 +3,10 @@
 >>> import asyncio, tenure
 >>> async def main() -> None:
 ...     async with tenure.aio.local() as coordinator:
-...         async with await coordinator.acquire("nightly-report") as lease:
+...         async with await coordinator.acquire("reindex") as lease:
 ...             print(lease.name)
 >>> asyncio.run(main())
-nightly-report
+reindex
 """
 
 from __future__ import annotations

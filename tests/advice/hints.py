@@ -24,7 +24,7 @@ def commands_in(text: str) -> list[str]:
 
 def outline(command: str) -> str:
     """Leave out the values, so that ``jobs run mail --due 12:00`` becomes ``jobs run --due``."""
-    words = command.split()
+    words = re.sub(r"(--[\w-]+)\{value}", r"\1", command).split()
     length = 2 if words[0] in WITH_ACTIONS else 1
     return " ".join([*words[:length], *(word for word in words[length:] if word.startswith("--"))])
 

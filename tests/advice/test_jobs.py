@@ -95,10 +95,10 @@ def test_lists_pile_up_behind_a_paused_job(
 def test_runs_are_in_doubt(shop: tenure.Coordinator, operator: Operator) -> None:
     job = tenure.job(shop, "mail", max_attempts=1)(lambda run: run.step("send", lambda key: 1 / 0))
     job.run("a")
-    operator.follow("jobs resolve", operator.sees("in_doubt"), "--done")
+    operator.follow("jobs resolve", operator.sees("in_doubt"), "--done --result null")
     job.run("b")
     shown = operator.follow("jobs show", operator.run("jobs resolve mail b --not-done", 2), ID="b")
-    operator.follow("jobs resolve", shown, "--done")
+    operator.follow("jobs resolve", shown, "--done --result null")
     assert [job.run(id).state for id in "abc"] == ["done", "done", "in_doubt"]
     assert "send" in operator.follow("jobs show", operator.run("jobs cancel mail c"))
 
@@ -133,7 +133,7 @@ def test_writes_were_lost(shop: tenure.Coordinator, operator: Operator, caplog: 
             assert "--restored-to" in shown
         declare_restore(shop.jobs)
         advice = operator.sees("--incident")
-        operator.follow("jobs resolve --done", advice, ID="a")
+        operator.follow("jobs resolve --done --result", advice, ID="a", JSON="null")
         operator.follow("jobs resolve --incident --not-done", advice, "--yes")
         eventually(lambda: not list(shop.jobs.runs("mail")), WITHIN_S)
     assert sent == ["b"]
@@ -158,7 +158,7 @@ def test_advice_after_a_restore_repeats_no_later_step(shop: tenure.Coordinator, 
         for step in ("charge", "mail"):
             eventually(lambda step=step: doubts() == {"finished": step, "new": "charge"}, WITHIN_S)  # type: ignore[misc]
             advice = operator.sees("in doubt at its next step, so check again")
-            operator.follow("jobs resolve --done", advice, ID="finished")
+            operator.follow("jobs resolve --done --result", advice, ID="finished", JSON="null")
         operator.follow("jobs resolve --incident --not-done", advice, "--yes")
         eventually(lambda: not list(shop.jobs.runs("order")), WITHIN_S)
     assert calls == [("new", "charge"), ("new", "mail")]

@@ -311,7 +311,7 @@ def test_database_fails_over(night: Night) -> None:
         since = suggested_time(night.sees("1 run of mail", "incident"))
         night.run(f"incident --restored-to {since} --yes")
         night.sees("mail: in_doubt")
-        night.run("jobs resolve mail order-17 --done")
+        night.run("jobs resolve mail order-17 --done --result null")
         night.sees("no problems")
         assert worker.printed().count("sending order-17") == 1
     night.matches_the_page("postgresql: recovering", "postgresql: incident", "Held so far")

@@ -354,6 +354,14 @@ def test_exit_is_not_reported_while_unkillable_process_runs(guarded: Make, ends:
         assert boot_clock() >= run.deadline, "the guard must wait for the survivor until the deadline"
 
 
+@pytest.mark.parametrize(("children", "named"), [({32767: 32700}, 32767), ({}, 300)])
+def test_survivor_is_the_parent_although_pids_have_wrapped_around(
+    children: dict[int, int], named: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(guard_program, "descendants", lambda ancestor, recursive: children)
+    assert guard_program.topmost({300: 32700, 32767: 32700}) == named
+
+
 @pytest.mark.parametrize("visible", [None, {}], ids=["no proc", "process hidden"])
 @pytest.mark.shows("I8")
 def test_guard_falls_back_to_process_group_when_proc_is_hidden(

@@ -14,8 +14,8 @@ import pytest
 
 import tenure
 from tenure.cli import main
-from tenure.cli.job_admin.job_runs import aware_time
 from tenure.cli.output import configure_logging
+from tenure.jobs.admin.typed_times import aware_time
 from tests.jobs.support_jobs import crash, kill, states, stepping
 from tests.support import eventually
 from tests.support.losses import open_incident

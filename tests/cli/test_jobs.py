@@ -18,6 +18,7 @@ import pytest
 import tenure
 from tenure.cli import main
 from tenure.jobs.model.records import Cursor, Duplicate, Intent, Registration, Skip
+from tenure.jobs.model.times import ms_of, run_id
 from tenure.jobs.storage import JobStorage
 from tenure.runtime.steps import without_loop
 from tests.jobs.support_jobs import Service
@@ -84,7 +85,7 @@ def test_operator_lists_and_resolves_in_doubt_runs(tenure_coordinator: tenure.Co
     ]
     assert f"stop the worker {tenure_coordinator.node_id}" in jobs("show cli-bill night:1")
     assert "either --done or --not-done" in jobs("resolve cli-bill night:1", 2)
-    assert "'night' is not in doubt" in jobs("resolve cli-bill night:1 night --done", 2)
+    assert "'night' is not in doubt" in jobs("resolve cli-bill night:1 night --done --result null", 2)
     jobs('resolve cli-bill night:1 --done --result "sent"')
     assert "will happen twice" in jobs("resolve cli-bill night:2 --not-done", 2)
     assert tenure_coordinator.node_id in jobs("resolve cli-bill night:2 --not-done --yes")
@@ -118,6 +119,26 @@ def test_retry_failed_retries_all_failed_runs(tenure_coordinator: tenure.Coordin
     assert [run.state for run in tenure_coordinator.jobs.runs("cli-failed")] == ["ready", "ready"]
 
 
+@pytest.mark.shows("V24")
+@pytest.mark.parametrize(("typed", "result"), [('"1Z999"', "1Z999"), ("null", None)])
+def test_resolving_as_done_requires_the_result(
+    tenure_coordinator: tenure.Coordinator, jobs: Command, typed: str, result: object
+) -> None:
+    name, got = f"cli-ship-{result}", list[object]()
+    job = tenure.job(tenure_coordinator, name, max_attempts=1)(
+        lambda run: got.append(run.step("ship", lambda _: 1 / 0))
+    )
+    assert [job.run(id).state for id in "ab"] == ["in_doubt"] * 2
+    for runs in ("a", "--all --step ship"):
+        assert "--result null if the step returns nothing" in jobs(f"resolve {name} {runs} --done", 2)
+    with pytest.raises(tenure.UsageError, match="result=None if the step returns nothing"):
+        tenure_coordinator.jobs.resolve(name, "b", done=True)
+    assert [job.run(id).state for id in "ab"] == ["in_doubt"] * 2
+    jobs(f"resolve {name} a --done --result {typed}")
+    tenure_coordinator.jobs.resolve(name, "b", done=True, result=result)
+    assert ([job.run(id).state for id in "ab"], got) == (["done"] * 2, [result] * 2)
+
+
 def test_failed_run_with_unknown_step_outcome_can_be_resolved(
     tenure_coordinator: tenure.Coordinator, jobs: Command
 ) -> None:
@@ -128,7 +149,7 @@ def test_failed_run_with_unknown_step_outcome_can_be_resolved(
     run = jobs("show cli-unknown a --json")
     assert (run["attempts"], run["doubt"]["step"]) == (1, "charge")
     assert run["doubt"]["key"] in jobs("show cli-unknown a")
-    assert jobs("resolve cli-unknown a --done") == "a: step charge is marked as done\n"
+    assert jobs("resolve cli-unknown a --done --result null") == "a: step charge is marked as done\n"
     assert job.run("a").state == "done"
 
 
@@ -212,9 +233,12 @@ def test_resolve_all_applies_only_to_given_step(tenure_coordinator: tenure.Coord
     assert [(step["name"], step["outcome"]) for step in jobs("show cli-doubts a --json")["steps"]] == [
         ("mail", "unknown")
     ]
-    assert "either run ids or --all" in jobs("resolve cli-doubts --done", 2)
-    assert "step 'mail' of run 'b' is not in doubt" in jobs("resolve cli-doubts --step mail --done b", 2)
-    assert jobs("resolve cli-doubts --all --step mail --done --json") == {"resolved": ["a", "c"], "errors": {}}
+    assert "either run ids or --all" in jobs("resolve cli-doubts --done --result null", 2)
+    assert "step 'mail' of run 'b' is not in doubt" in jobs("resolve cli-doubts --step mail --done --result null b", 2)
+    assert jobs("resolve cli-doubts --all --step mail --done --result null --json") == {
+        "resolved": ["a", "c"],
+        "errors": {},
+    }
     assert [job.run(id, "unused").state for id in "abc"] == ["done", "in_doubt", "done"]
 
 
@@ -298,7 +322,7 @@ def test_missing_result_is_supplied(tenure_coordinator: tenure.Coordinator, jobs
     )
     assert job.run("a").state == "failed"
     assert jobs("show cli-missing a --json")["missing_results"] == ["charge"]
-    assert "pass --step, --done and --result" in jobs("resolve cli-missing a --step charge --done", 2)
+    assert "pass --step, --done and --result" in jobs("resolve cli-missing a --step other --done --result 1", 2)
     with pytest.raises(tenure.UsageError, match="not in doubt"):
         tenure_coordinator.jobs.resolve("cli-missing", "a", done=True, result="about an earlier doubt", token=1)
     jobs('resolve cli-missing a --step charge --done --result "ch_1"')
@@ -371,12 +395,33 @@ def test_runs_of_one_night_are_listed_counted_retried_and_cancelled(
     ]
 
 
+@pytest.mark.shows("V38")
+def test_run_is_found_by_a_part_of_its_id_and_shown_with_its_result(
+    tenure_coordinator: tenure.Coordinator, jobs: Command, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def found(options: str) -> tuple[list[str], str | None]:
+        page = jobs(f"list cli-find --contains 7 {options} --json")
+        return [run["id"] for run in page["runs"]], page["next"]
+
+    monkeypatch.setattr("tenure.jobs.admin.search.SCAN_MAX", 2)
+    job = tenure.job(tenure_coordinator, "cli-find")(lambda run: {"file": "a.csv"})
+    for number in range(20):
+        job.run(f"mon:{number:02}")
+    assert found("--limit 3") == found("--prefix mon") == (["mon:07", "mon:17"], None)
+    first, after = found("--limit 1")
+    assert (first, found(f"--after {after}")) == (["mon:07"], (["mon:17"], None))
+    monkeypatch.setattr("tenure.jobs.admin.search.COUNT_MAX", 2)
+    assert "For the next page, add --after" in jobs("list cli-find --contains 17 --limit 1")
+    assert 'Result:\n\n{"file": "a.csv"}' in jobs("show cli-find mon:17")
+    assert jobs("show cli-find mon:17 --json")["result"] == {"file": "a.csv"}
+
+
 @pytest.mark.parametrize(
     ("line", "error"),
     [
         ("cancel job --prefix= --yes", "--prefix is empty"),
         ("cancel job a --prefix a", "either run ids or"),
-        ("resolve job --prefix a --done", "either run ids or --all"),
+        ("resolve job --prefix a --done --result null", "either run ids or --all"),
         ("retry cli-typo --prefix a", "no job is registered"),
     ],
 )
@@ -388,6 +433,22 @@ def test_unclear_selection_by_prefix_is_refused(jobs: Command, line: str, error:
 @pytest.mark.parametrize(("ending", "printed"), [("", ";"), (".", "."), ("?", "?")])
 def test_hint_follows_a_single_punctuation_mark(ending: str, printed: str) -> None:
     assert str(tenure.Unavailable(f"no answer{ending}", "try again")) == f"no answer{printed} try again"
+
+
+@pytest.mark.shows("V26")
+def test_failed_periods_are_listed_until_dismissed(tenure_coordinator: tenure.Coordinator, jobs: Command) -> None:
+    calls: list[datetime] = []
+
+    def notify(due: datetime) -> None:
+        calls.append(due)
+        if len(calls) == 1:
+            raise OSError("the receiver is down")
+
+    with tenure.scheduled(tenure_coordinator, "cli-periods", every=0.1, catch_up="all")(notify):
+        eventually(lambda: len(calls) > 2, 60)
+    assert run_id(ms_of(calls[0].timestamp())) in jobs("show cli-periods").partition("failed from")[2]
+    jobs("dismiss cli-periods --only skipped")
+    assert "failed from" not in jobs("show cli-periods")
 
 
 def test_skipped_times_are_dismissed(tenure_coordinator: tenure.Coordinator, jobs: Command) -> None:

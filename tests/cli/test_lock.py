@@ -64,12 +64,6 @@ def test_a_long_wait_is_logged_by_default(locks: Locks, coordinator: api.Coordin
     assert waiting.wait(60) == 0
 
 
-def test_forever_names_the_command_that_replaces_it(locks: Locks) -> None:
-    refused = locks.run("daemon", "--wait", "forever", "--", "true")
-    assert (refused.returncode, is_one_line(refused.stderr)) == (2, True)
-    assert "run NAME -- COMMAND" in refused.stderr
-
-
 @pytest.mark.shows("S11")
 def test_waiting_lock_survives_a_signal_for_log_rotation(locks: Locks, coordinator: api.Coordinator) -> None:
     with api.Lock(coordinator, "rotated"):

@@ -34,7 +34,10 @@ def test_argument_overrides_environment_which_overrides_default() -> None:
     assert parse((LEASE,), []).lease_time == 60.0
 
 
-@pytest.mark.parametrize(("text", "value"), [("1", True), ("yes", True), ("0", False), ("", False), ("OFF", False)])
+@pytest.mark.parametrize(
+    ("text", "value"),
+    [("1", True), ("yes", True), ("T", True), ("0", False), ("", False), ("f", False), ("OFF", False)],
+)
 def test_flag_can_be_set_by_environment_variable(text: str, value: bool) -> None:
     assert parse((JSON,), [], {"TENURE_JSON": text}).json is value
 

@@ -34,6 +34,7 @@ from tests.contract.support_forms import (
     Threads,
 )
 from tests.contract.support_strategic import StrategicAsyncio, StrategicBlocking
+from tests.stores.support_accounts import postgresql_account, redis_account
 from tests.stores.support_memory import run
 from tests.stores.support_postgresql import DurablePostgres
 from tests.stores.support_servers import Redis
@@ -74,13 +75,13 @@ def _joiner(address: str, addresses: list[str], directory: Path) -> Any:
 @pytest.fixture(scope="session")
 def postgresql_url() -> Iterator[str]:
     with DurablePostgres().running() as server:
-        yield server.url
+        yield postgresql_account(server)
 
 
 @pytest.fixture(scope="session")
-def redis_url() -> Iterator[str]:
-    with Redis().running() as server:
-        yield server.url
+def redis_server() -> Iterator[Redis]:
+    with Redis("appendonly yes").running() as server:
+        yield server
 
 
 def _endpoints(kind: str, request: pytest.FixtureRequest) -> str:
@@ -90,7 +91,12 @@ def _endpoints(kind: str, request: pytest.FixtureRequest) -> str:
     if kind == "memory":
         return f"memory://{namespace}"
     # The grace period limits ``remaining()``, so it exceeds every lease time here. Skip it, as ``tenure init`` does.
-    url = f"{request.getfixturevalue(f'{kind}_url')}?namespace={namespace}&grace=300"
+    query = f"?namespace={namespace}&grace=300"
+    if kind == "redis":
+        server = request.getfixturevalue("redis_server")
+        url = redis_account(server, server.url + query)
+    else:
+        url = request.getfixturevalue("postgresql_url") + query
     with tenure.connect(url) as coordinator:
         run(coordinator, lambda backend: backend.grace.skip())
     return url

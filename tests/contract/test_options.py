@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tenure import Elected, NotLeaderError
-from tenure.recipes import Limit
+from tenure import Elected, Limit, NotLeaderError
 from tenure.testing import FakeCoordinator
 from tests.contract.conftest import FORMS, STRATEGIC_FORMS, CoordinatorPair
 from tests.contract.support_forms import Form, Work

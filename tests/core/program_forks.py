@@ -33,7 +33,7 @@ history = History(sink)
 elector = tenure.LeaderElector(coordinator, OPTIONS, listeners=[history, tenure.observe.ElectionListener()])
 threads = tenure.electors.ThreadLeaderElector(coordinator)
 strategic = tenure.StrategicLeaderElector(coordinator, tenure.ElectionOptions(wait_time=20), claim_timeout=0)
-limit = tenure.recipes.Limit(coordinator, "limit", 8)
+limit = tenure.Limit(coordinator, "limit", 8)
 latch = tenure.LeaderLatch(coordinator, "latch", max_leaders=8)
 records = coordinator.records
 threads_at_import = threading.active_count()

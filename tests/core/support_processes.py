@@ -43,7 +43,7 @@ CLOSABLE = {
     "latch": "resource = tenure.LeaderLatch(coordinator, 'a'); resource.start(); resource.wait()",
     "elector": "resource = ThreadLeaderElector(coordinator); resource.run_if_leader('a', int).result()",
     "job": "resource = tenure.job(coordinator, 'a')(work); resource.start(); resource.submit('1'); ran.wait()",
-    "supervisor": "resource = tenure.recipes.Supervisor(coordinator, ['a'].copy, work); resource.start(); ran.wait()",
+    "supervisor": "resource = tenure.Supervisor(coordinator, ['a'].copy, work); resource.start(); ran.wait()",
     "history": "resource = History(MemorySink())",
 }
 KEEPERS = {"module": "sys.modules['owner'] = Owner()", "atexit": "atexit.register(id, Owner())"}

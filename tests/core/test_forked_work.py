@@ -25,7 +25,7 @@ def test_child_forked_in_worker_thread_keeps_its_exit_status() -> None:
 
         with tenure.scheduled(coordinator, "a", every=0.1)(lambda due: job("schedule")):
             eventually(lambda: "schedule" in statuses, 30)
-        with tenure.recipes.Supervisor(coordinator, lambda: ["supervisor"], job):
+        with tenure.Supervisor(coordinator, lambda: ["supervisor"], job):
             eventually(lambda: "supervisor" in statuses, 30)
         with tenure.LeaderLatch(coordinator, "b", on_elected=lambda lease: job("callback")) as latch:
             eventually(lambda: "callback" in statuses, 30)
@@ -49,7 +49,7 @@ def test_forked_child_can_close_but_not_serve_parents_services() -> None:
         sys.setswitchinterval(100)
         coordinator = tenure.local()
         schedule = tenure.scheduled(coordinator, "a", every=3600)(print)
-        supervisor = tenure.recipes.Supervisor(coordinator, list, print, refresh=60)
+        supervisor = tenure.Supervisor(coordinator, list, print, refresh=60)
         latch = tenure.LeaderLatch(coordinator, "b")
         with schedule, supervisor, latch:
             latch.wait()

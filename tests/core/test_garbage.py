@@ -24,9 +24,9 @@ from typing import Any
 import pytest
 
 import tenure
+from tenure import Limit, MigrationGate, Supervisor
 from tenure.electors import FutureLeaderElector, ThreadLeaderElector
 from tenure.observe import ElectionListener, History, MemorySink
-from tenure.recipes import Limit, MigrationGate, Supervisor
 from tenure.testing import FakeCoordinator, eventually
 from tests.jobs.support_timeouts import TIMEOUT_S, Timeouts
 from tests.support.certificates import HOST, Authority
@@ -65,6 +65,10 @@ class Scene:
 
     async def fail_async(self, *_: object) -> Any:
         self.fail()
+
+    def wait(self, *_: object) -> Any:
+        _large = self.large()
+        raise tenure.NotDone(retry_after=3600)
 
     def hang(self, *_: object) -> Any:
         _large = self.large()
@@ -245,6 +249,7 @@ FAILURES: dict[str, Callable[[Scene], Any]] = {
     "latch": lambda s: s.serve(tenure.LeaderLatch(s.fake, "a", on_elected=s.fail)),
     "supervisor": lambda s: s.serve(Supervisor(s.fake, lambda: ["a"], s.fail)),
     "supervisor, async": lambda s: s.serve_async(tenure.aio.Supervisor(s.fake, lambda: ["a"], s.fail_async)),
+    "supervisor, waiting": lambda s: s.serve(Supervisor(s.fake, lambda: ["a"], s.wait)),
     "supervisor, keys": lambda s: s.serve(Supervisor(s.fake, s.fail, print)),
 }
 

@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 
 import tenure
+from tenure import Limit
 from tenure.core.api.lease import begin_release
 from tenure.core.values import Outcome
 from tenure.electors.runs.tasks import AsyncLeaderElector
-from tenure.recipes import Limit
 from tenure.recipes.limit import AsyncLimit
 from tests.core.support_interrupts import CORE, TENURE, TimeLimitError, interrupted_at, is_free
 from tests.support import eventually

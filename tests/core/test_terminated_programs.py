@@ -214,7 +214,7 @@ def test_serve_rejects_closed_objects() -> None:
         started: list[Any] = [
             tenure.scheduled(coordinator, "b", every=3600)(print),
             tenure.job(coordinator, "c")(print),
-            tenure.recipes.Supervisor(coordinator, list, print),
+            tenure.Supervisor(coordinator, list, print),
         ]
         for thing in started:
             thing.start()

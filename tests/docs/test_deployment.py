@@ -7,7 +7,6 @@ import shlex
 import shutil
 import socket
 import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -17,8 +16,7 @@ import pytest
 from tenure.cli.group.node import read_config
 from tenure.cli.main import actions_of, make_parser
 from tenure.cluster.protocol.limits import DESCRIPTORS_WANTED
-from tests.cli.support_cli import environ
-from tests.docs.markdown import at_ports, typed
+from tests.docs.markdown import typed
 from tests.docs.support_deployment import documents, variables
 from tests.docs.support_terminals import Reader, needs, ports_of
 from tests.support.nodes import NodeGroup
@@ -128,55 +126,37 @@ def test_kubernetes_manifests_are_consistent() -> None:
     assert nodes["podManagementPolicy"] == "Parallel"
 
 
-def test_crontab_line_runs_job_once_without_mail(secrets: Path, tmp_path: Path) -> None:
-    """Run the crontab lines from docs/once.md in cron's minimal environment."""
-    program, job = tmp_path / "program", tmp_path / "job"
-    program.write_text(f'#!/bin/sh\nPYTHONPATH={environ()["PYTHONPATH"]} exec {sys.executable} -m cluster "$@"\n')
-    job.write_text(f"#!/bin/sh\necho done; echo $TENURE_NAME >> {tmp_path}/ran\n")
-    for path in (program, job):
-        path.chmod(0o755)
-    (tmp_path / "etc").mkdir()
-    shutil.copy(secrets, tmp_path / "client.secrets")
-    crontab = typed("docs/once.md", "30 4 *") + "\n" + typed("docs/once.md", "30 4,5 *")
-    page = "\n\n".join([typed("docs/once.md", "install"), crontab, typed("docs/once.md", "--history")])
-    here = {
-        PROGRAM: program,
-        "/etc/tenure": tmp_path / "etc",
-        "/usr/local/bin/nightly-report": job,
-        "tenure-1:": "127.0.0.1:",
-        "tenure-2:7101": "127.0.0.1:7102",
-        "tenure-3:7101": "127.0.0.1:7103",
-        # Cron removes this backslash before it runs the command.
-        r"\%": "%",
-    }
-    page += "\n\n" + read("deploy/systemd/client.env")
-    for old, new in here.items():
-        assert old in page
-        page = page.replace(old, str(new))
-    before, crontab, history, settings = page.split("\n\n")
-    lines = re.findall(r"^30 \S+ \* \* \* (.*)$", crontab, re.MULTILINE)
-    assert len(lines) == 2
+def test_crontab_variables_reach_the_raft_nodes(secrets: Path, tmp_path: Path) -> None:
+    """Run the commands of docs/once.md with the crontab's variables. test_once.py runs the entries in cron."""
+    settings = typed("docs/once.md", "TENURE_SECRET_FILE")
+    assert variables(settings) == variables(read("deploy/systemd/client.env"))
+    settings = settings.replace("/etc/tenure/client.secrets", str(secrets))
+    settings = re.sub(r"tenure-(\d):7101", r"127.0.0.1:710\1", settings)
+    entry = typed("docs/once.md", "30 4 *").splitlines()[-1].removeprefix("30 4 * * * ")
+
+    def run(command: str) -> str:
+        return reader.run(f"set -a\n{settings}\n" + command.replace(PROGRAM, "python -m tenure"))
+
     group = NodeGroup(tmp_path, options=["--secret-file", str(secrets)], secret=secrets.read_text())
-    with group, Reader(tmp_path, ports_of(group), PATH="/usr/bin:/bin") as reader:
-        reader.save("deploy/systemd/client.env", settings)
-        assert reader.run(before) == "it works\n"
-        assert (tmp_path / "etc/client.secrets").stat().st_mode & 0o777 == 0o600
-        for number, line in enumerate(lines, 1):
-            command = ["/bin/sh", "-c", at_ports(line, ports_of(group))]
-            # Run the three machines in sequence, as if their clocks were skewed.
-            for _ in range(3):
-                result = subprocess.run(
-                    command,
-                    cwd="/",
-                    env={"PATH": "/usr/bin:/bin"},
-                    capture_output=True,
-                    text=True,
-                    timeout=60,
-                    check=False,
-                )
-                assert (result.returncode, result.stdout, result.stderr) == (0, "", "")
-            assert len((tmp_path / "ran").read_text().splitlines()) == number
-        assert reader.run(history).count("completed") == 1
+    with group, Reader(tmp_path, ports_of(group)) as reader:
+        reader.save("dump", "#!/bin/sh\necho rows")
+        reader.save("upload", "#!/bin/sh\ngunzip")
+        assert run(typed("docs/once.md", "it works")) == "it works\n"
+        assert run(entry) == "rows\n"
+        assert run(typed("docs/once.md", "--history")).count("completed") == 1
+
+
+@pytest.mark.shows("V18")
+def test_shell_reads_settings_with_comments_and_quotes(tmp_path: Path) -> None:
+    in_guide = typed("docs/guide.md", "set -a; . /etc/shop/shop.env").splitlines()[0]
+    assert f"`{in_guide}`" in read("docs/runbook.md")
+    commands = [f"{in_guide}; {PROGRAM}", typed("docs/daemon.md", "/opt/tenure/bin/tenure health")]
+    with Reader(tmp_path) as reader:
+        reader.save("settings", "# The group's address\nTENURE_CONNECT='url?a=1&b=$2'\n\nTENURE_NODE_ID=\"a b\"\n")
+        reader.save("show", "#!/bin/sh\nprintenv TENURE_CONNECT TENURE_NODE_ID")
+        for command in commands:
+            here = re.sub(r"/etc/\S+[.]env", "./settings", command).replace(PROGRAM, "show")
+            assert reader.run(here) == "url?a=1&b=$2\na b\n"
 
 
 def test_failed_healthcheck_ping_does_not_fail_job(tmp_path: Path) -> None:

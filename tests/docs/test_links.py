@@ -82,6 +82,9 @@ def test_documented_command_lines_parse(tmp_path: Path, monkeypatch: pytest.Monk
         found = COMMAND_LINE.match(line)
         assert found is not None
         text = found.group(2).replace("/etc/tenure/", "")
+        # The shell expands the variable that holds the path of a backup, and the date in its name.
+        text = text.replace("$(date +%F)", "2027-01-01")
+        text = re.sub(r'(?<=restore )"\$\w+"', "tenure.backup", text)
         words = shlex.split(text.partition(" | ")[0].partition("   ")[0], comments=True)
         head = words[: words.index("--")] if "--" in words else words
         command = found.group(1)

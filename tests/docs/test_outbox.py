@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,7 @@ from tests.docs.markdown import examples, typed
 from tests.docs.support_terminals import Reader, the_one_of
 from tests.stores.support_servers import PgBouncer, Postgres
 from tests.support import eventually
+from tests.support.project_files import read
 
 EXAMPLES = examples("docs/outbox.md")
 SHOP = """
@@ -62,6 +64,52 @@ def test_each_row_is_published_once_across_a_handover(postgres: str, tmp_path: P
         the_one_of([each for each in copies if each is not leader], "published hello")
         if listens:
             await_rows(BACKLOG + 2)
+
+
+@pytest.mark.shows("V17")
+@pytest.mark.parametrize("keeps_rows", [False, True], ids=["deletes", "marks"])
+def test_no_row_of_four_concurrent_writers_is_skipped(postgres: str, tmp_path: Path, keeps_rows: bool) -> None:
+    def write(count: int) -> None:
+        with psycopg.connect(postgres) as writer:
+            for _ in range(count):
+                writer.execute("INSERT INTO outbox (payload) VALUES ('new'); SELECT pg_sleep(random() / 100)")
+                writer.commit()
+
+    def published() -> list[int]:
+        return [int(id) for id in (tmp_path / "published").read_text().split()]
+
+    psycopg = pytest.importorskip("psycopg")
+    schema, _ = typed("docs/outbox.md", "CREATE TABLE").splitlines()
+    program = EXAMPLES["relay"]
+    if keeps_rows:
+        schema += typed("docs/outbox.md", "ALTER TABLE")
+        select, delete, update = (
+            "FROM outbox WHERE NOT published",
+            "DELETE FROM outbox",
+            "UPDATE outbox SET published = true",
+        )
+        assert all(f"`{piece}`" in read("docs/outbox.md") for piece in (select, delete, update))
+        program = program.replace(delete, update).replace("FROM outbox", select)
+    with (
+        psycopg.connect(postgres) as slow_writer,
+        Reader(tmp_path, DATABASE_URL=postgres, TENURE_CONNECT="local") as reader,
+    ):
+        slow_writer.execute(f"DROP TABLE IF EXISTS outbox; {schema}")
+        slow_writer.commit()
+        reader.save("shop.py", SHOP)
+        reader.save("published", "")
+        reader.save("relay.py", program)
+        reader.start("exec python relay.py")
+        # The row with the lowest id is committed last.
+        slow_writer.execute("INSERT INTO outbox (payload) VALUES ('late')")
+        write(1)
+        eventually(published, 60.0, "the relay is running")
+        with ThreadPoolExecutor(4) as writers:
+            list(writers.map(write, [100] * 4))
+        eventually(lambda: len(published()) >= 401, 60.0, "the committed rows are published")
+        slow_writer.commit()
+        eventually(lambda: 1 in published(), 60.0, "the late row is published")
+        assert sorted(published()) == list(range(1, 403))
 
 
 @pytest.mark.shows("S12")

@@ -22,7 +22,7 @@ PRINTED = {
         KILL,
         KILL,
         "30 webhooks received for 30 orders",
-        "webhook 31 failed after 4 attempts: NotDone: status 404",
+        "the webhook for order 30 failed after 4 attempts: NotDone: status 404",
     ],
     "tenant_aggregator": [KILL, KILL, "acme: 300", "globex: 50", "initech: 200"],
     "migration_gate": [KILL, "1 migration was applied", "the replicas see the prices [500, 500, 500]"],

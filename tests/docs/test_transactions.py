@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tenure.jobs.attempt import step_table
+from tenure.core.postgresql import CREATE_STEPS
 from tests.cli.support_cli import environ
 from tests.docs.markdown import examples
 from tests.support.nodes import free_ports
@@ -58,7 +58,7 @@ def test_every_example_is_run_here() -> None:
 
 
 def test_page_shows_the_table_that_tenure_creates() -> None:
-    assert step_table.CREATE.format(table="tenure_steps") in read("docs/jobs/transactions.md")
+    assert CREATE_STEPS.format(table="tenure_steps") in read("docs/jobs/transactions.md")
 
 
 def test_step_example(tmp_path: Path) -> None:

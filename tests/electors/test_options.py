@@ -23,7 +23,7 @@ def test_default_values() -> None:
         "lease_time": 60.0,
         "node_id": None,
         "min_lease_time": 0.0,
-        "auto_extend": False,
+        "auto_extend": None,
         "on_lost": None,
         "worker_version": None,
         "max_leaders": 1,

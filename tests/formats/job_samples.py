@@ -18,7 +18,7 @@ MERGED = r.Intent(7, "host:1", 5.5, merged=True)
 OWNER = r.Owner("job/.worker/0a", 6)
 FAILURE = r.Failure(4.5, "ValueError: why", "host:1", '  File "a.py", line 1, in f\n')
 STEPS = {
-    "charge": r.Step("k1", 2, done=True, result={"id": "é"}),
+    "charge": r.Step("k1", 2, done=True, result={"id": "é"}, spelling="call"),
     "print": r.Step("k3", 2, done=True, result_missing=True, first_sent=5.5),
     "mail": r.Step(
         "k2", 2, new_keys=1, intents=[MERGED], key_ttl=60.0, noticed=6.5, checked_until=3.5, has_lookup=True
@@ -38,6 +38,7 @@ RUN = r.StoredRun(
     ended=10.5,
     owner=OWNER,
     args=["a"],
+    result=[{"url": "b"}],
     error="ValueError: why",
     traceback=FAILURE.traceback,
     failures=[FAILURE],
@@ -63,6 +64,7 @@ RUN = r.StoredRun(
         held=True,
         failing_since=4.5,
         no_slot_since=5.5,
+        resource_wait=r.ResourceWait("customer/17", 6.5, 66.5),
         checked_until=3.5,
     ),
     execution=r.Execution(2.5, 7.5, "host:1", 7, has_hung=True, ahead=True),
@@ -91,9 +93,20 @@ SAMPLES: list[Stored] = [
         90.0,
         30.0,
         retention=600.0,
+        keeps_repeats=True,
+        resources_per_run=True,
     ),
     r.Control([r.Pause(100, 200), r.Pause(900)], 2, 3000, ["night"], [100]),
-    r.Cursor(1000, 2000, 3000, "night", [r.Skip(100, 200, "paused", True)], "eve"),
+    r.Cursor(
+        1000,
+        2000,
+        3000,
+        "night",
+        [r.Skip(100, 200, "paused", True)],
+        "eve",
+        [r.FailedTimes(300, 400)],
+        r.LocalTime(1000, "Europe/Berlin", 3600),
+    ),
     r.JobHistory([SUMMARY], r.Streak(2, FAILURE, r.Failure(10.5, "again"), over=True), 11.5),
     r.Swept(12.5),
     r.WorkerRecord(OWNER, "host:1", {"billing": 2}, 77, {"mail": 20}, ["billing"]),

@@ -1,7 +1,4 @@
-"""Samples of the names, hashes and small records on which two releases must agree, whatever their format level.
-
-The provisional features are left out, because a minor release may change what they store.
-"""
+"""Samples of the names, hashes and small records on which two releases must agree, whatever their format level."""
 
 from __future__ import annotations
 
@@ -14,6 +11,7 @@ import queue
 import re
 import tempfile
 import zlib
+from collections import defaultdict
 from datetime import date, datetime, timezone
 from decimal import Decimal
 from http import HTTPStatus
@@ -24,6 +22,7 @@ from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import tenure
+from tenure import Limit, MigrationGate
 from tenure.cli.group.own_address import ADDRESS_FILE
 from tenure.cluster._table import LeaseTable
 from tenure.cluster.config import NodeConfig
@@ -40,7 +39,7 @@ from tenure.cluster.replica.processes import Observations
 from tenure.cluster.storage.storage import SET_ASIDE
 from tenure.core import limits as core_limits
 from tenure.core.backend import OUTBOX_LIST, Loss
-from tenure.core.values import WORKER_VERSION
+from tenure.core.values import WORKER_VERSION, Record
 from tenure.electors.candidates.replicas import replica_of
 from tenure.electors.candidates.roster import roster_name
 from tenure.electors.leadership.backoff import Backoff
@@ -51,10 +50,11 @@ from tenure.electors.reports import unfinished_keys
 from tenure.fencing import fenced_sql, gate
 from tenure.integrations import _startup
 from tenure.jobs.model import placeholder, values
+from tenure.jobs.model.codec import encode
+from tenure.jobs.model.records import Resolution, Step, StoredRun, Work
 from tenure.jobs.model.times import Plan, run_id
 from tenure.jobs.storage import keys, queues
-from tenure.jobs.transactions import outbox
-from tenure.recipes import Limit, MigrationGate
+from tenure.jobs.transactions import deferred
 from tenure.recipes.supervision import placement
 from tenure.recipes.supervision.process_list import ProcessList
 from tenure.runtime.address import Address
@@ -93,6 +93,7 @@ ARGUMENTS: Final = [
     {"$tenure": "é"},
 ]
 ENUMS: Final = [HTTPStatus.OK, re.IGNORECASE | re.MULTILINE, {HTTPStatus.GONE: 1, "other": 2}]
+TUPLES: Final = [(), {"b": (1, [(UUID(int=1),)]), "a": [[], ("$0", HTTPStatus.OK)]}]
 SECRETS_FILE: Final = "# Note\npeer: 0123456789abcdef-new\npeer:0123456789abcdef-old \nClient: 0123456789abcdef-é\n"
 
 
@@ -158,6 +159,12 @@ def replica() -> Samples:
     # A node's process runs the files that are installed when it starts, which may be newer than those of its parent.
     yield "program of a node's process", node_process._PROGRAM
     yield from ((f"setting of a node's process {name}", True) for name in node_process._encode_config(config))
+
+
+def report_of(header: str, lines: str) -> reports.ElectionReport:
+    report = reports.ElectionReport.of(b"key", Record(f"{header}\n".encode() + zlib.compress(lines.encode()), 1, None))
+    assert report is not None
+    return report
 
 
 def elections() -> Samples:
@@ -238,9 +245,27 @@ def _lease_name() -> str:
     return tenure.assert_leader().name
 
 
+def kinds_of_value() -> Samples:
+    """List the tags that each format of a record may contain. A new tag changes a list unless it raises the format."""
+    stored = [values.pack(each, "a value", 1000) for each in (*ARGUMENTS, *ENUMS, *TUPLES)]
+    assert values.tags_in(stored) == values.TAGS, "add a value of each new kind to the samples"
+    found: dict[str, set[str]] = defaultdict(set)
+    for value in stored:
+        for place, record in {
+            "arguments": StoredRun("a", "b1", 1.5, 1, args=[value]),
+            "results": StoredRun("a", "b1", 1.5, 1, work=Work({"step": Step("k1", 1, done=True, result=value)})),
+            "resolutions": Resolution(True, "operator", value),
+        }.items():
+            found[f"tags in {place} of format {json.loads(encode(record))['format']}"] |= values.tags_in([value])
+    yield from ((name, sorted(tags)) for name, tags in found.items())
+
+
 def jobs() -> Samples:
     yield "arguments of a run", json.dumps(values.pack(ARGUMENTS, "arguments", 1000))
     yield "enums in a run", json.dumps(values.pack(ENUMS, "arguments", 1000))
+    yield "tuples in a run", json.dumps(values.pack(TUPLES, "arguments", 1000))
+    yield "description of a sentinel", json.dumps(placeholder.describe_result(object()))
+    yield "description of a withheld result", json.dumps(placeholder.describe_result({17: 30}, withheld=True))
     yield "description of a missing result", json.dumps(placeholder.describe_result({"body": b""}))
     # Two releases that disagree on a time would each start a run for it. Berlin's clocks change on these days.
     berlin = Plan(None, "30 2 * * *", 0, "latest", ZoneInfo("Europe/Berlin"))
@@ -256,7 +281,7 @@ def jobs() -> Samples:
     yield "hashed keys of jobs", [keys.name_slot("a b"), keys.run_key("billing", "x" * 64), keys.example_key(RUN)]
     yield "queues", [queues.WORKERS, queues.resolved("billing"), queues.kept("billing", "run")]
     yield "place in the ring of workers", queues.ring_place("job/.worker/0a")
-    yield "row of the outbox", outbox._as_text(type(RUN)("é", "b1", 1.5, 2))
+    yield "row of the outbox", deferred.as_text(type(RUN)("é", "b1", 1.5, 2))
     yield "waiting lists", [store.WAITING_LIST, OUTBOX_LIST, queues.waiting_list("billing")]
 
 
@@ -276,7 +301,7 @@ def stores() -> Samples:
 
 def samples() -> dict[str, Any]:
     """Return all samples as this release makes them, in the form that JSON gives them."""
-    parts = (connections, group, replica, elections, features, jobs, stores, fields.samples)
+    parts = (connections, group, replica, elections, features, kinds_of_value, jobs, stores, fields.samples)
     text = json.dumps(dict(sample for part in parts for sample in part()), default=bytes.hex)
     found: dict[str, Any] = json.loads(text)
     return found

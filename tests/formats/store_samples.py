@@ -14,7 +14,7 @@ from typing import Any
 
 from tenure.core.backend import Loss
 from tenure.core.index import Position, Want
-from tenure.jobs.attempt import step_table
+from tenure.core.postgresql import CREATE_STEPS
 from tenure.observe import history
 from tenure.stores.providers import _redis_script, redis, sqlite
 from tenure.stores.providers.postgresql import outbox, schema, take
@@ -25,7 +25,7 @@ from tenure.stores.store import Document, Read, Swap
 STORED = Path(__file__).with_name("stores.json")
 WRITE_ID = "0a1b"
 
-STAMP = b.Stamp("s1", 10.0, 110.5, 111.5)
+STAMP = b.Stamp("s1", 10.0, 110.5, 111.5, "0b0071d0", 60.5)
 LOSS = Loss(1.5, 2.5, 3, copy=True, only_leases=True)
 EVENT = b.StoredEvent(9, "granted", 100.5, 1, 7, "completed", "1.4 beta", "host é:1")
 HOLDER = b.StoredHolder("a1", 7, 1, "host:1", 2, 10.0, 100.5, STAMP, '{"a":1}', 3.25, ("key",), True, True, True)
@@ -115,7 +115,7 @@ def samples() -> dict[str, str]:
     return {
         **{type(body).__name__: b.encode(body, WRITE_ID).decode() for body in BODIES},
         **tables(schema.SETUP),
-        **tables(step_table.CREATE.format(table="tenure_steps")),
+        **tables(CREATE_STEPS.format(table="tenure_steps")),
         **tables(history._SCHEMA),
         **statements(),
     }

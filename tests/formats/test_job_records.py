@@ -16,7 +16,7 @@ from tenure.core.backend import Write
 from tenure.core.index import TAKE_MAX, Position
 from tenure.core.values import Record
 from tenure.jobs.attempt.steps import idempotency_key
-from tenure.jobs.model import records
+from tenure.jobs.model import records, values
 from tenure.jobs.model.codec import NewerFormat, Part, Stored, Unreadable, decode, encode
 from tenure.jobs.model.times import run_id
 from tenure.jobs.storage import JobStorage, Message, keys, queues
@@ -160,7 +160,7 @@ def test_workers_and_operators_keep_unknown_fields(tenure_local: tenure.Coordina
 def test_each_kind_has_its_own_format_number(sample: Stored, monkeypatch: pytest.MonkeyPatch) -> None:
     kind, before = type(sample), [encode(each) for each in SAMPLES]
     with monkeypatch.context() as later_release:
-        later_release.setattr(kind, "FORMAT", kind.FORMAT + 1)
+        later_release.setattr(kind, "FORMAT", max(kind.FORMAT, kind.FORMAT_WITH_TUPLES) + 1)
         after = [encode(each) for each in SAMPLES]
         assert decode(kind, "key", before[SAMPLES.index(sample)]) == sample
     (newer,) = set(after) - set(before)
@@ -187,6 +187,41 @@ def test_worker_skips_only_the_record_with_a_newer_format(key: str, tenure_local
     assert [(each.kind, "later release" in each.message) for each in tenure_local.jobs.problems()] == [
         ("unreadable", True)
     ]
+
+
+@pytest.mark.shows("V2")
+def test_worker_leaves_a_run_with_an_unknown_kind_of_value_alone(tenure_local: tenure.Coordinator) -> None:
+    ran: list[object] = []
+    job = tenure.job(tenure_local, "billing", concurrency=1)(lambda run, *args: ran.append(run.id))
+    job.submit("a")
+    # A user's own dict may look like a tag.
+    job.submit("b", {"$tenure": ["later", 1]})
+    later = change(tenure_local, "job/run/billing/a", args=[{"items": [{"$tenure": ["later", 1]}]}])
+    with job:
+        eventually(lambda: ran, 20)
+    assert ran == ["b"]
+    assert read(tenure_local, "job/run/billing/a") == json.loads(later)
+    (problem,) = tenure_local.jobs.problems()
+    assert (problem.kind, "later release" in problem.message) == ("unreadable", True)
+
+
+@pytest.mark.shows("V2")
+def test_unknown_kind_of_result_means_a_later_release() -> None:
+    later = {"$tenure": ["later", 1]}
+    work = records.Work({"charge": records.Step("k1", 1, done=True, result=later)})
+    for record in (replace(OPEN, work=work), records.Resolution(True, "operator", later)):
+        with pytest.raises(NewerFormat):
+            decode(type(record), "key", encode(record))
+    # A result in the table of a step with ``connection=`` is not inside a record.
+    with pytest.raises(tenure.UsageError, match="later release"):
+        values.unpack(later)
+
+
+def test_unknown_kind_of_return_value_leaves_the_run_readable(tenure_local: tenure.Coordinator) -> None:
+    tenure.job(tenure_local, "billing")(print).run("a")
+    change(tenure_local, "job/run/billing/a", result=[{"$tenure": ["later", 1]}])
+    run = tenure_local.jobs.run("billing", "a")
+    assert (run.state, run.has_result, run.result) == ("done", False, None)
 
 
 @each_kind

@@ -1,4 +1,4 @@
-"""After a rollback, this release meets data of a later one. It must leave it alone, and never advise deleting it."""
+"""This release leaves data alone that it cannot read, as after a rollback, and never advises deleting it."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from types import ModuleType
 import pytest
 
 import tenure
+from tenure import MigrationGate
 from tenure.cluster._table import LeaseTable
 from tenure.cluster.config import NodeConfig
 from tenure.cluster.platform.env import RealEnv
@@ -26,7 +27,6 @@ from tenure.cluster.recovery import backup
 from tenure.cluster.replica.replica_files import REPLICA, ProcessRole, ReplicaFiles
 from tenure.cluster.storage import journal_format, meta, open_storage, snapshots
 from tenure.jobs.model import codec, records
-from tenure.recipes import MigrationGate
 from tenure.recipes.migration import Failed, record_key
 from tenure.runtime.address import Address
 from tenure.stores.providers.postgresql import schema
@@ -79,16 +79,19 @@ def test_sqlite_whose_table_was_changed(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("number", "body"),
-    [(bodies.FORMAT + 1, "{}"), (bodies.FORMAT, '{"holders":[{"later":1}]}')],
-    ids=["format", "shape"],
+    [(bodies.FORMAT + 1, "{}"), (bodies.FORMAT - 1, "{}"), (bodies.FORMAT, '{"holders":[{"later":1}]}')],
+    ids=["later", "earlier", "shape"],
 )
+@pytest.mark.shows("V5")
 def test_document_in_a_store(number: int, body: str) -> None:
     document = f'{{"format":{number},"id":"a","sum":"{zlib.crc32(body.encode()):08x}","body":{body}}}'
     with refused():
         bodies.decode(bodies.NameBody, "n/report", document.encode())
 
 
-@pytest.mark.parametrize("change", [{"format": RUN.FORMAT + 1}, {"state": "later"}], ids=["format", "value"])
+@pytest.mark.parametrize(
+    "change", [{"format": 99}, {"format": 1}, {"state": "later"}], ids=["later", "earlier", "value"]
+)
 def test_record_of_a_job(change: dict[str, object]) -> None:
     with refused():
         codec.decode(records.StoredRun, "key", json.dumps(json.loads(codec.encode(RUN)) | change).encode())

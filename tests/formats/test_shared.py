@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import zlib
 
 import pytest
 
@@ -12,7 +11,7 @@ from tenure.core.values import Record
 from tenure.electors.reports import records as reports
 from tenure.jobs.model import values
 from tests.formats import fields
-from tests.formats.shared_samples import ARGUMENTS, ENTRY, ENUMS, HEADER, STEP_DOWN, samples, stored
+from tests.formats.shared_samples import ARGUMENTS, ENTRY, ENUMS, HEADER, STEP_DOWN, TUPLES, report_of, samples, stored
 from tests.support.project_files import ROOT
 
 pytestmark = [pytest.mark.quick, pytest.mark.shows("S8")]
@@ -32,21 +31,9 @@ def test_fields_of_every_stored_kind_are_described() -> None:
     assert not converted - {kind.__name__ for kind in fields.KINDS.values()}, "add them to KINDS in fields.py"
 
 
-def stored_report(*more_lines: str) -> list[reports.ElectionEntry]:
-    header, line = stored()["election report"]
-    value = f"{header}\n".encode() + zlib.compress("".join([*more_lines, line]).encode())
-    report = reports.ElectionReport.of(b"key", Record(value, 1, None))
-    assert report is not None
-    assert report.header == HEADER
-    return list(report.entries(HEADER.at))
-
-
 def test_stored_election_report_is_read() -> None:
-    assert stored_report() == [ENTRY]
-
-
-def test_entry_of_an_unknown_kind_hides_no_other_election() -> None:
-    assert stored_report('{"name":"new","kind":"later"}\n') == [ENTRY]
+    report = report_of(*stored()["election report"])
+    assert (report.header, list(report.entries(HEADER.at))) == (HEADER, [ENTRY])
 
 
 def test_stored_requests_to_step_down_are_read() -> None:
@@ -55,6 +42,10 @@ def test_stored_requests_to_step_down_are_read() -> None:
 
 def test_stored_enums_are_read() -> None:
     assert repr(values.unpack(json.loads(stored()["enums in a run"]))) == repr(ENUMS)
+
+
+def test_stored_tuples_are_read() -> None:
+    assert repr(values.unpack(json.loads(stored()["tuples in a run"]))) == repr(TUPLES)
 
 
 def test_stored_arguments_are_read() -> None:

@@ -1,25 +1,35 @@
-"""Each problem of a store is provoked on a real Redis server, and clears when its cause ends."""
+"""Each problem of a store is provoked on a real server, and clears when its cause ends."""
 
 from __future__ import annotations
 
 import contextlib
 import json
+import re
+import sqlite3
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 import tenure
 from tenure.core.limits import ELECTION_RECORDS, FIRST_PAGE, JOB_REGISTRATIONS, SCHEDULER_RECORDS
+from tenure.jobs import Run
+from tenure.stores.providers.sqlite import SqliteStore
 from tenure.stores.rules.grace import Grace
 from tenure.stores.rules.requests import Rule
+from tenure.stores.rules.sweep import SWEPT
+from tenure.stores.store import Swap
 from tests.cli.support_cli import run
 from tests.health.support import WITHIN_S, await_problems
+from tests.stores.support_etcd import Etcd
+from tests.stores.support_postgresql import DurablePostgres
 from tests.stores.support_servers import Redis
 from tests.support import eventually
 from tests.support.losses import decided_losses, declare_restore
 from tests.support.real_time import despite_timeouts
+from tests.support.required import needs
 
 
 def test_an_outage_is_followed_by_an_incident(tmp_path: Path) -> None:
@@ -112,6 +122,102 @@ def test_a_grace_period_is_a_countdown_and_a_full_store_is_a_problem(tmp_path: P
         await_problems(coordinator, ("redis", "storage_nearly_full"))
         server.execute("DEL", *range(number))
         await_problems(coordinator)
+
+
+def check_unwritable(directory: Path, url: str, cause: str) -> None:
+    printed = run(directory, f"health --connect {url} --timeout 4", 1)
+    assert re.search(rf"unreachable, since .*\n.*cannot be written.*{cause}", printed)
+
+
+@pytest.mark.shows("V16")
+def test_redis_that_is_full_of_keys_that_it_may_not_evict(tmp_path: Path) -> None:
+    with Redis("maxmemory 16mb", "maxmemory-policy volatile-lru").running() as server:
+        url = f"{server.url}?grace=0"
+        with tenure.connect(url, timeout=30) as coordinator:
+            # A cache is meant to be full.
+            for number in range(100):
+                server.execute("SET", number, "x" * 200_000, "EX", 3600)
+            assert coordinator.problems() == []
+            server.execute("SETRANGE", "permanent", 20 << 20, "x")
+            check_unwritable(tmp_path, url, "maxmemory")
+            server.execute("DEL", "permanent")
+            assert coordinator.problems() == []
+
+
+@pytest.mark.shows("V16")
+def test_redis_without_enough_replicas(tmp_path: Path) -> None:
+    with Redis().running() as server:
+        run(tmp_path, f"init --connect {server.url}")
+        server.execute("CONFIG", "SET", "min-replicas-to-write", 1)
+        check_unwritable(tmp_path, server.url, "replicas")
+
+
+@pytest.mark.shows("V16")
+def test_etcd_over_its_quota(tmp_path: Path) -> None:
+    needs("etcd", "urllib3", "etcd")
+    server = Etcd()
+    server.command.append(f"--quota-backend-bytes={1 << 20}")
+    with server.running():
+        assert run(tmp_path, f"health --connect {server.url}") == "no problems\n"
+
+        def fill() -> None:
+            for _ in range(1000):
+                server.execute("kv/put", {"key": "a2V5", "value": "A" * 400_000})
+
+        with pytest.raises(OSError, match="space exceeded"):
+            fill()
+        check_unwritable(tmp_path, server.url, "space exceeded")
+
+
+@pytest.mark.shows("V16")
+def test_postgresql_that_is_read_only(tmp_path: Path) -> None:
+    with DurablePostgres().running() as server:
+        assert run(tmp_path, f"health --connect {server.url}") == "no problems\n"
+        server.execute("ALTER DATABASE postgres SET default_transaction_read_only = on")
+        printed = run(tmp_path, f"health --connect {server.url} --timeout 4", 1)
+        assert re.search(r"unreachable, since .*\n.*read-only", printed)
+
+
+@pytest.mark.shows("V16")
+def test_sqlite_that_another_program_keeps_locked(tmp_path: Path) -> None:
+    url = f"sqlite:///{tmp_path}/tenure.db"
+    run(tmp_path, f"init --connect {url}")
+    with contextlib.closing(sqlite3.connect(tmp_path / "tenure.db")) as connection:
+        connection.execute("BEGIN IMMEDIATE")
+        check_unwritable(tmp_path, url, "(locked|timed out)")
+
+
+@pytest.mark.shows("V16")
+def test_failed_write_does_not_hide_other_problems(tmp_path: Path) -> None:
+    with Redis("appendonly yes").running() as server, tenure.connect(f"{server.url}?grace=0", timeout=4) as coordinator:
+
+        @tenure.job(coordinator, "broken")
+        def broken(run: Run) -> None:
+            raise tenure.NonRetryableError("no such customer")
+
+        broken.submit("first")
+        with broken:
+            await_problems(coordinator, ("broken", "failed"))
+        server.execute("CONFIG", "SET", "min-replicas-to-write", 1)
+        assert {"unreachable", "failed"} <= {each.kind for each in coordinator.problems()}
+
+
+@pytest.mark.shows("V16")
+def test_check_sends_one_write_even_if_another_check_comes_first(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def swap_after_another_check(store: SqliteStore, requests: list[Any], timeout: float) -> list[Any]:
+        for key in {each.key for each in requests if isinstance(each, Swap)} - {SWEPT}:
+            written.append(key)
+            run(tmp_path, f"health --connect {url}")
+        return many(store, requests, timeout)
+
+    written: list[str] = []
+    many = SqliteStore.many
+    with tenure.connect(url := f"sqlite:///{tmp_path}/tenure.db", timeout=60) as coordinator:
+        monkeypatch.setattr(SqliteStore, "many", swap_after_another_check)
+        assert coordinator.problems() == []
+    assert len(written) == 1
 
 
 @contextlib.contextmanager

@@ -11,18 +11,16 @@ import json
 import sys
 import unittest
 from typing import Any
-from unittest.mock import Mock, patch
 
 import django
 from asgiref.sync import async_to_sync, sync_to_async
 from django.conf import settings
-from django.core import checks
 from django.db import connection, transaction
 from django.test import TestCase
 
 import tenure
+from tenure.core.postgresql import CREATE_STEPS
 from tenure.integrations.django import coordinator, job
-from tenure.jobs.attempt import step_table
 from tenure.testing import JobDriver, eventually, every_crash
 
 DATABASE, STORE = json.loads(sys.argv[1]), sys.argv[2]
@@ -187,25 +185,6 @@ class InProduction(unittest.TestCase):
         assert [run.id for run in coordinator.jobs.runs("async-invoice")] == ["async-kept"]
         assert {run.id for state in (None, "done") for run in coordinator.jobs.runs("invoice", state=state)} == {"kept"}
 
-    @unittest.skipIf(HAS_OUTBOX, "the previous test uses the real outbox")
-    def test_submit_writes_to_the_outbox_before_the_commit(self) -> None:
-        outbox = Mock(insertion=lambda job, *_: ("INSERT INTO invoices VALUES (?)", job))
-        with (
-            patch.object(coordinator._backend, "outbox", Mock(table=outbox)),
-            patch("tenure.jobs.transactions.outbox.reaches_store", return_value=True),
-            transaction.atomic(),
-        ):
-            plain.submit("in-outbox")
-            assert invoices() == ["plain"]
-
-    def test_deployment_check_warns_unless_there_is_an_outbox(self) -> None:
-        found = {each.id for each in checks.run_checks(tags=["tenure"], include_deployment_checks=True)}
-        assert "tenure.W004" not in found
-        with TestCase().settings(TENURE={"CONNECT": "redis://127.0.0.1:1"}):
-            assert [each.id for each in sys.modules["tenure.integrations.django.apps"].check_submit()] == [
-                "tenure.W004"
-            ]
-
 
 class InTestCase(TestCase):  # type: ignore[misc]  # Django has no type hints
     def test_steps_run_in_the_transaction_of_the_test(self) -> None:
@@ -232,5 +211,5 @@ class InTestCase(TestCase):  # type: ignore[misc]  # Django has no type hints
 if __name__ == "__main__":
     query("CREATE TABLE invoices (name text)")
     if connection.vendor == "mysql":
-        query(step_table.CREATE.format(table="tenure_steps"))
+        query(CREATE_STEPS.format(table="tenure_steps"))
     unittest.main(argv=sys.argv[:1])

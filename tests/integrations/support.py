@@ -11,25 +11,28 @@ import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import pytest
 
 import tenure
 from tenure.core.api.records import Records
+from tenure.core.limits import SCHEDULER_RECORDS
 from tenure.core.values import Record
 from tests.cli.support_cli import environ
 from tests.docs.markdown import examples
 from tests.support import eventually
 
+AnyServers = TypeVar("AnyServers", bound="Servers")
+
 
 def lose_a_reply(monkeypatch: pytest.MonkeyPatch, which: int) -> None:
-    """Apply the fenced record write number ``which`` (counting from 0), but raise as if its reply had been lost."""
+    """Apply a scheduler's write number ``which`` (counting from 0), but raise as if its reply had been lost."""
     put, writes = Records.put, itertools.count()
 
-    def put_without_reply(records: Records, *arguments: Any, **options: Any) -> Record:
-        written = put(records, *arguments, **options)
-        if written.token and next(writes) == which:
+    def put_without_reply(records: Records, key: str, *arguments: Any, **options: Any) -> Record:
+        written = put(records, key, *arguments, **options)
+        if key.startswith(SCHEDULER_RECORDS) and next(writes) == which:
             raise tenure.Indeterminate("the reply was lost")
         return written
 
@@ -106,7 +109,7 @@ class Servers:
             process.terminate()
         return [process.wait(30) for process in self._started]
 
-    def __enter__(self) -> Servers:
+    def __enter__(self: AnyServers) -> AnyServers:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:

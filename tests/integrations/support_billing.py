@@ -19,7 +19,8 @@ call_command("migrate", run_syncdb=True, verbosity=0)
 numbers = range(int(os.environ["CUSTOMERS"]))
 Customer.objects.bulk_create(Customer(stripe_id=f"cus_{n:04}", email=f"{n}@example.com") for n in numbers)
 Customer.objects.update(payment_method="pm_card")
-Invoice.objects.bulk_create(Invoice(customer=each, amount=900) for each in Customer.objects.all())
+amount = int(os.environ.get("AMOUNT", 900))
+Invoice.objects.bulk_create(Invoice(customer=each, amount=amount) for each in Customer.objects.all())
 """
 TWO_NIGHTS = """
 from shop.jobs import bill, billing

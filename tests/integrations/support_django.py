@@ -11,19 +11,30 @@ import pytest
 from tests.docs.markdown import examples, mail_helper
 from tests.integrations.support import Servers
 
-pytest.importorskip("django")
+django = pytest.importorskip("django")
+
+
+def mail_settings(port: int | None = None) -> str:
+    """Return the settings for an SMTP server, or else for the console, in the form that a new project has."""
+    backend = f"django.core.mail.backends.{'smtp' if port else 'console'}.EmailBackend"
+    options = {"host": "127.0.0.1", "port": port} if port else {}
+    if django.VERSION >= (6, 1):
+        mailers = {"default": {"BACKEND": backend, "OPTIONS": options}}
+        return f"MAILERS = {mailers!r}\n"
+    return "".join(f"EMAIL_{name.upper()} = {value!r}\n" for name, value in {"backend": backend, **options}.items())
+
 
 FILES = examples("docs/integrations/django.md")
 SETTINGS = """
 SECRET_KEY = "x"
 INSTALLED_APPS = ["shop", "tenure.integrations.django"]
+SILENCED_SYSTEM_CHECKS = ["tenure.E002"]
 DEFAULT_AUTO_FIELD = "django.db.models.AutoField"
 DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3"}}
 USE_TZ = True
-EMAIL_BACKEND = "django.core.mail.backends.console.EmailBackend"
 ROOT_URLCONF = "shop"
 ALLOWED_HOSTS = ["*"]
-"""
+""" + mail_settings()
 IMPORT_STOCK = """
 import tenure
 from django.core.management.base import BaseCommand

@@ -13,7 +13,7 @@ import tenure
 from tenure.jobs.storage import JobStorage
 from tenure.runtime.steps import without_loop
 from tests.integrations.support_billing import servers_of
-from tests.integrations.support_django import project
+from tests.integrations.support_django import mail_settings, project
 from tests.jobs.support_lost_writes import until
 from tests.stores.support_postgresql import DurablePostgres, disconnect, promote
 from tests.support import eventually
@@ -29,9 +29,7 @@ def test_invoices_are_paid_once_over_their_life(project: Path) -> None:
     new_card, transfer, disputed, refunded, pending, forgotten, regular = (f"cus_{n:04}" for n in range(7))
     with running_stripe() as stripe, MailServer() as mail:
         mail.start()
-        smtp = "django.core.mail.backends.smtp.EmailBackend"
-        settings = f"EMAIL_BACKEND, EMAIL_HOST, EMAIL_PORT = {smtp!r}, '127.0.0.1', {mail.port}"
-        with servers_of(project, settings, CUSTOMERS="7", **stripe_variables(stripe)) as servers:
+        with servers_of(project, mail_settings(mail.port), CUSTOMERS="7", **stripe_variables(stripe)) as servers:
             purchase = {"customer": regular, "payment_method": CARD, "confirm": "true", "off_session": "true"}
             stripe.answer(purchase, "a purchase without an invoice")
             stripe.declined = {new_card}
@@ -73,6 +71,32 @@ def test_repeat_keeps_the_key_of_a_charge_that_is_listed_before_it_ends(
             assert "unpaid: 0" in servers.run("python repeat.py")
         assert stripe.requests == ["cus_0000"] * 2
         assert stripe.charged() == ["cus_0000"]
+
+
+@pytest.mark.shows("V21")
+def test_new_card_is_charged_after_stripe_has_cleared_the_error_of_the_old_one(project: Path) -> None:
+    with running_stripe() as stripe, servers_of(project, "", CUSTOMERS="1", **stripe_variables(stripe)) as servers:
+        stripe.declined = {"cus_0000"}
+        assert "unpaid: 1" in servers.run("python first.py")
+        stripe.declined = set()
+        # Any update of a payment does this, such as a note in its description.
+        for payment in stripe.payments.values():
+            payment["last_payment_error"] = None
+        assert "unpaid: 0" in servers.run("python repeat.py")
+        assert stripe.charged() == ["cus_0000"]
+
+
+@pytest.mark.shows("V21")
+@pytest.mark.parametrize(("minimum", "amount", "requests"), [(50, "0", 0), (50, "49", 0), (58, "55", 2)])
+def test_invoice_below_the_minimum_charge_pages_nobody(project: Path, minimum: int, amount: str, requests: int) -> None:
+    with running_stripe() as stripe:
+        stripe.minimum = minimum
+        with servers_of(project, "", CUSTOMERS="1", AMOUNT=amount, **stripe_variables(stripe)) as servers:
+            printed = servers.run("python first.py")
+        assert "unpaid: 1" in printed
+        assert "declined" not in printed
+        assert stripe.requests == ["cus_0000"] * requests, "at most one for each night"
+        assert stripe.charged() == []
 
 
 def test_two_nights_at_once_charge_an_invoice_once(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -195,6 +195,38 @@ def test_leader_without_its_broker_steps_down_and_loses_no_task(monkeypatch: pyt
         second.close()
 
 
+@pytest.mark.shows("V21")
+@pytest.mark.parametrize(("options", "copies"), [({}, 2), ({"retry": False}, 1)])
+def test_celery_repeats_a_send_that_loses_its_connection(
+    options: dict[str, bool], copies: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from celery import Celery
+    from kombu.transport.memory import Channel
+
+    from tenure.integrations.celery import Scheduler
+
+    def put(channel: Any, queue: str, message: Any, **_: Any) -> None:
+        received.append(message["headers"]["id"])
+        if len(received) == 1:
+            raise ConnectionResetError
+
+    received: list[str] = []
+    monkeypatch.setattr(Channel, "_put", put)
+    monkeypatch.setattr("kombu.transport.memory.Transport.connection_errors", (ConnectionResetError,))
+    app = Celery("app", broker="memory://", set_as_current=False)
+    entry = {"task": "app.hourly", "schedule": 3600.0, "options": options}
+    app.conf.update(beat_schedule={"hourly": entry}, result_expires=None)
+    with tenure.local() as coordinator:
+        beat = Scheduler(app=app)
+        beat._coordinator = coordinator
+        eventually(lambda: beat.tick() > 0, 20.0, "the beat leads")
+        later = app.now() + timedelta(hours=1)
+        monkeypatch.setattr(Celery, "now", lambda app: later)
+        eventually(lambda: beat.tick() > 0 and received, 20.0, "the task is sent")
+        beat.close()
+    assert received == received[:1] * copies
+
+
 @pytest.mark.shows("J15", "J18")
 @pytest.mark.parametrize("command", ["beat", "worker --beat -c 1"])
 def test_sigterm_releases_beat_lease(command: str, beats: Beats, tenure_group: NodeGroup) -> None:
@@ -328,7 +360,7 @@ def test_documented_task_is_retried_and_finishes_during_warm_shutdown(
 
 
 EXCEEDS_TIME_LIMIT = """
-import threading, celery, tenure.recipes, tenure.stores.connect
+import threading, celery, tenure.recipes.limit, tenure.stores.connect
 
 # With this broker, the pool's processes share a lock, and block SIGTERM while they hold it.
 app = celery.Celery("app", broker="filesystem://")
@@ -337,7 +369,7 @@ app.conf.broker_transport_options = {"data_folder_in": "messages", "data_folder_
 
 @app.task(time_limit=0.5)
 def stuck():
-    with tenure.recipes.Limit(tenure.connect("memory://"), "api", at_most=1):
+    with tenure.Limit(tenure.connect("memory://"), "api", at_most=1):
         threading.Event().wait()
 """
 

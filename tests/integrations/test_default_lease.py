@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 import tenure
+from tenure import Limit, Supervisor
 from tenure.core.limits import RENEWED_LEASE_S
-from tenure.recipes import Limit, Supervisor
 from tenure.testing import FakeCoordinator, eventually
 
 

@@ -8,8 +8,9 @@ from pathlib import Path
 
 import pytest
 
+import tenure
 from tests.integrations.support import PRINT_IF_WORKING, Servers
-from tests.integrations.support_django import FILES, SETTINGS, project, reader, responds
+from tests.integrations.support_django import FILES, SETTINGS, mail_settings, project, reader, responds
 from tests.stores.support_postgresql import DurablePostgres
 from tests.stores.support_servers import Redis
 from tests.support import eventually
@@ -39,7 +40,8 @@ def test_command_that_only_loads_the_application_starts_no_work(line: str, proje
     (project / "wsgi.py").write_text(FILES["wsgi"] + PRINT_IF_WORKING)
     # Management commands do not import wsgi.py by themselves, so import it from the URLconf.
     (project / "urls.py").write_text("urlpatterns = []\nimport wsgi\n")
-    with reader(project, 'ROOT_URLCONF = "urls"' if "manage.py" in line else "") as servers:
+    # Django's own deployment check refuses the console backend for mail.
+    with reader(project, mail_settings(25) + 'ROOT_URLCONF = "urls"' if "manage.py" in line else "") as servers:
         assert "working: False" in servers.run(line)
     assert not (project / "db.sqlite3-tenure").exists()
 
@@ -76,9 +78,7 @@ scheduled("report", every=60)(print)
 
 def check_deployment(project: Path, url: str, jobs: str = JOBS) -> str:
     (project / "shop" / "jobs.py").write_text(jobs)
-    # The project's database is SQLite, which has no outbox, so silence that warning.
-    settings = f'{SETTINGS}SILENCED_SYSTEM_CHECKS = ["tenure.W004"]'
-    with Servers(project, {"settings.py": settings}, DJANGO_SETTINGS_MODULE="settings", TENURE_CONNECT=url) as servers:
+    with Servers(project, {"settings.py": SETTINGS}, DJANGO_SETTINGS_MODULE="settings", TENURE_CONNECT=url) as servers:
         return servers.run("python manage.py check --deploy --tag tenure")
 
 
@@ -119,6 +119,11 @@ def query(run):
         connection.connection.close()
     connection.cursor().execute("SELECT 1")
 
+def names():
+    connection.cursor().execute("SELECT 1")
+    yield "taken"
+
+lookup = job("lookup", resources=names)(lambda run: None)
 connection_created.connect(note)
 import wsgi
 for id, max_age in (("default", 0), ("persistent", 600), ("broken", 0)):
@@ -127,6 +132,11 @@ for id, max_age in (("default", 0), ("persistent", 600), ("broken", 0)):
     query.submit(id)
     eventually(lambda: coordinator.jobs.run("query", id).state == "done", 20)
     print(id, len(opened), [each for each in opened if each.connection is not None])
+with coordinator.acquire("taken", wait_time=20):
+    opened.clear()
+    lookup.submit("lookup")
+    eventually(lambda: coordinator.jobs.run("lookup", "lookup").state == "waiting", 20)
+    print("resources", bool(opened), [each for each in opened if each.connection is not None])
 """
 
 
@@ -135,8 +145,8 @@ def test_each_attempt_gets_a_new_connection_and_closes_it(project: Path) -> None
     files = {"settings.py": SETTINGS, "runs.py": RUNS}
     with Servers(project, files, DJANGO_SETTINGS_MODULE="settings", TENURE_CONNECT="local") as servers:
         printed = servers.run("python runs.py")
-    expected = ["default 1 []", "persistent 1 []", "broken 2 []"]
-    assert printed.splitlines()[:3] == expected, printed
+    expected = ["default 1 []", "persistent 1 []", "broken 2 []", "resources True []"]
+    assert printed.splitlines()[:4] == expected, printed
 
 
 POLLER = """
@@ -204,3 +214,73 @@ def test_poller_keeps_its_connection_until_it_breaks_or_the_term_ends(project: P
         files = {"settings.py": f"{SETTINGS}DATABASES = {{'default': {database!r}}}", "poller.py": POLLER}
         with Servers(project, files, DJANGO_SETTINGS_MODULE="settings", TENURE_CONNECT="local") as servers:
             servers.run(f"python poller.py {function}")
+
+
+@pytest.mark.shows("V33")
+def test_project_on_postgresql_must_choose_between_the_drivers(project: Path) -> None:
+    pytest.importorskip("psycopg")
+    pytest.importorskip("psycopg2")
+    postgresql = 'DATABASES["other"] = {"ENGINE": "django.db.backends.postgresql", "NAME": "shop"}\n'
+    undecided = "SILENCED_SYSTEM_CHECKS = []\n"
+    with reader(project, postgresql + undecided) as servers:
+        for command in ("check", "migrate", "tenure work"):
+            assert "(tenure.E002) Both psycopg2 and psycopg 3" in servers.run(f"python manage.py {command}", status=1)
+    uninstalled = "import sys; sys.modules[{!r}] = None\n"
+    for settings in (
+        postgresql,
+        undecided,
+        postgresql + undecided + uninstalled.format("psycopg"),
+        postgresql + undecided + uninstalled.format("psycopg2"),
+    ):
+        with reader(project, settings) as servers:
+            assert "no issues" in servers.run("python manage.py check")
+
+
+ERASE = """
+from django.conf import settings
+from django.core.management import call_command
+from django.test import TestCase, override_settings
+from shop.jobs import reorder
+from tenure.integrations.django import coordinator
+
+class Tests(TestCase):
+    def test_submit(self):
+        assert reorder.submit("erase-account")
+        assert coordinator.jobs.run("reorder", "erase-account").state == "ready"
+        call_command("tenure", "jobs", "list")
+
+    def test_override_of_another_setting(self):
+        with override_settings(TENURE={**settings.TENURE, "NODE_ID": "test"}):
+            assert reorder.submit("other-setting")
+            assert coordinator.acquire("name").node_id == "test"
+
+    @override_settings(TENURE={"CONNECT": "local"})
+    def test_override_with_local(self):
+        assert reorder.submit("local")
+
+class OnPurpose(TestCase):
+    @override_settings(TENURE={"CONNECT": "sqlite:///real.db"})
+    def test_submit(self):
+        assert reorder.submit("on-purpose")
+"""
+
+
+@pytest.mark.shows("V32")
+@pytest.mark.parametrize(
+    ("setting", "variables"),
+    [
+        ({"CONNECT": "sqlite:///real.db"}, ""),
+        ({}, "TENURE_CONNECT=sqlite:///real.db"),
+        ({}, "TENURE_DISCOVER=127.0.0.1:PORT TENURE_LISTEN=127.0.0.1:PORT"),
+    ],
+    ids=["setting", "variable", "group"],
+)
+def test_tests_use_a_real_backend_only_on_purpose(project: Path, setting: dict[str, str], variables: str) -> None:
+    (project / "shop" / "tests.py").write_text(ERASE)
+    variables = variables.replace("PORT", str(free_ports(1)[0]))
+    with reader(project, f"TENURE = {setting!r}") as servers:
+        assert "Ran 3 tests" in servers.run(f"{variables} python manage.py test shop.tests.Tests")
+        assert not (project / "real.db").exists()
+        servers.run("python manage.py test shop.tests.OnPurpose")
+    with tenure.connect(f"sqlite:///{project}/real.db") as coordinator:
+        assert [run.id for run in coordinator.jobs.runs("reorder")] == ["on-purpose"]

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.integrations.support import Servers
-from tests.integrations.support_django import FILES, SETTINGS, project, reader, responds
+from tests.integrations.support_django import FILES, SETTINGS, mail_settings, project, reader, responds
 from tests.stores.support_postgresql import DurablePostgres
 from tests.support import eventually
 from tests.support.nodes import free_ports
@@ -38,17 +38,12 @@ with JobDriver(mail, raise_errors=False) as driver:
 """
 
 
-def smtp_settings(mail: MailServer) -> str:
-    backend = "django.core.mail.backends.smtp.EmailBackend"
-    return f"EMAIL_BACKEND, EMAIL_HOST, EMAIL_PORT = {backend!r}, '127.0.0.1', {mail.port}\n"
-
-
 def test_reminder_follows_the_welcome_mail_after_three_days(project: Path) -> None:
     with MailServer() as mail:
         mail.start()
         mail.faults = ["busy", "early_close"]
         files = {
-            "settings.py": f"{SETTINGS}{FILES['settings']}{AUTH}\n{smtp_settings(mail)}",
+            "settings.py": f"{SETTINGS}{FILES['settings']}{AUTH}\n{mail_settings(mail.port)}",
             "shop/jobs.py": FILES["welcome"],
             "shop/views.py": FILES["sign_up"],
             "welcome.py": WELCOME,
@@ -80,7 +75,7 @@ with JobDriver(order_stock, raise_errors=False) as driver:
 @pytest.mark.shows("S13")
 def test_order_is_reported_if_the_mailbox_of_the_supplier_is_gone(project: Path) -> None:
     (project / "reorder.py").write_text(REORDER)
-    with RefusingServer() as mail, reader(project, smtp_settings(mail)) as servers:
+    with RefusingServer() as mail, reader(project, mail_settings(mail.port)) as servers:
         mail.start()
         assert "problems: ['order-stock:failed']" in servers.run("python reorder.py")
 
@@ -148,7 +143,7 @@ def test_page_on_postgresql_with_gunicorn_and_smtp(project: Path) -> None:
         mail.start()
         address = {"HOST": "127.0.0.1", "PORT": server.port, "USER": "shop", "NAME": "postgres"}
         database = {"ENGINE": "django.db.backends.postgresql", "ATOMIC_REQUESTS": True, **address}
-        settings = f"{AUTH}\n{smtp_settings(mail)}ROOT_URLCONF = 'urls'\nDATABASES = {{'default': {database!r}}}"
+        settings = f"{AUTH}\n{mail_settings(mail.port)}ROOT_URLCONF = 'urls'\nDATABASES = {{'default': {database!r}}}"
         with reader(project, settings) as servers:
             servers.run("python manage.py migrate --run-syncdb")
             servers.run("python sign_up.py")

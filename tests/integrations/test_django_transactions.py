@@ -28,7 +28,7 @@ def run_program(database: dict[str, object], store: str, prelude: str = "") -> N
     command = [sys.executable, "-c", start, json.dumps(database), store]
     ended = subprocess.run(command, env=environ({}), capture_output=True, text=True, check=False)
     assert ended.returncode == 0, ended.stderr
-    assert "Ran 14 tests" in ended.stderr
+    assert "Ran 12 tests" in ended.stderr
 
 
 def test_transactions_on_sqlite(tmp_path: Path) -> None:
@@ -64,3 +64,11 @@ def test_transactions_on_mariadb() -> None:
             assert cursor.execute("SELECT * FROM credits") == crashes
         database = {"ENGINE": "django.db.backends.mysql", "NAME": "shop", "USER": "root", "HOST": "127.0.0.1"}
         run_program({**database, "PORT": server.port}, "local", "import pymysql; pymysql.install_as_MySQLdb()")
+
+
+@pytest.mark.shows("V31")
+def test_lock_is_refused_inside_a_transaction(tmp_path: Path) -> None:
+    command = [sys.executable, str(Path(__file__).with_name("program_django_locks.py"))]
+    ended = subprocess.run(command, cwd=tmp_path, env=environ({}), capture_output=True, text=True, check=False)
+    assert ended.returncode == 0, ended.stderr
+    assert "Ran 11 tests" in ended.stderr

@@ -127,7 +127,7 @@ def test_work_waits_quietly_for_a_new_group(
     with (
         tenure.join(addresses[0], discover=addresses, data_dir=str(tmp_path), ready_timeout=0) as first,
         tenure.job(first, "orders")(lambda run: None),
-        tenure.recipes.Supervisor(first, lambda: ["acme"], lambda key: None, name="tenants"),
+        tenure.Supervisor(first, lambda: ["acme"], lambda key: None, name="tenants"),
     ):
         eventually(lambda: "job.retry" in caplog.text and "supervisor.retry" in caplog.text, WITHIN_S)
         assert warnings() == []

@@ -42,6 +42,7 @@ def serve(servers: Servers, command: str, connect: str) -> str:
     return url
 
 
+@pytest.mark.shows("V32")
 def test_development_setup_runs_job_once_and_shows_it_in_dashboard(tmp_path: Path) -> None:
     port = free_ports(1)[0]
     url = f"http://127.0.0.1:{port}/tenure"
@@ -50,8 +51,9 @@ def test_development_setup_runs_job_once_and_shows_it_in_dashboard(tmp_path: Pat
         line = typed("docs/integrations/fastapi.md", "uvicorn shop:app")
         servers.start(f"{line.strip().replace('--workers 4', '--workers 2')} --port {port}")
         servers.wait_for("prices refreshed")
+        eventually(lambda: status(f"{url}/api/jobs") == 401, 30.0, "the dashboard asks for a password")
         eventually(
-            lambda: status(f"{url}/") == 200 and "statements" in httpx.get(f"{url}/api/jobs").text,
+            lambda: "statements" in httpx.get(f"{url}/api/jobs", auth=("admin", "only-on-my-laptop"), timeout=30).text,
             30.0,
             "the dashboard shows the job",
         )
@@ -60,12 +62,50 @@ def test_development_setup_runs_job_once_and_shows_it_in_dashboard(tmp_path: Pat
         assert mail.recipients() == [f"customer-{number}@example.com" for number in (1, 2, 3)]
 
 
+ENDPOINT_TEST = """
+import pytest
+from fastapi.testclient import TestClient
+from shop import app, jobs
+from sqlalchemy import create_engine
+from sqlalchemy.orm import Session
+from sqlalchemy.pool import NullPool
+
+from tenure.testing import JobDriver
+
+exported = []
+
+
+@jobs.job("export")
+def export(run):
+    exported.append(run.id)
+
+
+@app.post("/exports/{id}")
+def start_export(id: str):
+    with Session(create_engine("sqlite://", poolclass=NullPool)) as session:
+        export.submit(id, connection=session)
+        session.commit()
+
+
+@pytest.mark.parametrize("id", "abc")
+def test_export(id):
+    with JobDriver(export) as driver, TestClient(app) as client:
+        client.post(f"/exports/{id}").raise_for_status()
+        assert not export.started
+        assert id not in exported
+        driver.advance(0)
+        assert exported[-1] == id
+"""
+
+
+@pytest.mark.shows("V40")
 def test_documented_unit_tests_pass_without_configuration(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("TENURE_CONNECT", raising=False)
     # Starlette emits a warning about the dependencies of its own test client. The last FastAPI for Python 3.10 imports
     # a deprecated module of OpenTelemetry.
-    result = run_pytest(tmp_path, FILES, "-W", "ignore:::fastapi.testclient", "-W", "ignore:::fastapi.telemetry._api")
-    assert "3 passed" in result.stdout, result.stdout + result.stderr
+    files = FILES | {"test_exports.py": ENDPOINT_TEST}
+    result = run_pytest(tmp_path, files, "-W", "ignore:::fastapi.testclient", "-W", "ignore:::fastapi.telemetry._api")
+    assert "6 passed" in result.stdout, result.stdout + result.stderr
 
 
 ASYNC_TEST = """

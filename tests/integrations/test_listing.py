@@ -95,7 +95,7 @@ def test_run_request_is_not_lost_if_the_backend_is_slow(beat: Beat, monkeypatch:
 
     async def answer_after_two_seconds(storage: BackendAccess, write: Write) -> Any:
         written = await real(storage, write)
-        if (storage._timeout or math.inf) < 2:
+        if (storage.timeout or math.inf) < 2:
             raise tenure.Indeterminate("no answer")
         return written
 

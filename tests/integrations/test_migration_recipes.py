@@ -50,6 +50,7 @@ given = psycopg.conninfo.conninfo_to_dict(os.environ["DATABASE_URL"].replace("+p
 database = {"NAME": given["dbname"], "USER": given["user"], "HOST": given["host"]}
 DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", **database}}
 INSTALLED_APPS = ["shop", "tenure.integrations.django"]
+SILENCED_SYSTEM_CHECKS = ["tenure.E002"]
 TENURE = {"CONNECT": "database"}
 """,
     "shop/__init__.py": "",
@@ -255,7 +256,7 @@ import signal, subprocess, sys, tenure
 signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
 name, endpoints, *command = sys.argv[1:]
 with tenure.connect(endpoints) as coordinator:
-    gate = tenure.recipes.MigrationGate(coordinator, wait_time=30, lease_time=5)
+    gate = tenure.MigrationGate(coordinator, wait_time=30, lease_time=5)
     assert gate.run(name, lambda: subprocess.run(command, check=True)).applied
 """
 

@@ -75,6 +75,8 @@ def test_failover_neither_repeats_nor_loses_a_mail(tmp_path: Path, parent: str) 
             assert "statement:in_doubt" in [problem.id for problem in jobs.problems()]
 
             for run in list(jobs.runs()):
-                jobs.resolve("statement", run.id, done=f"customer-{run.id.partition(':')[2]}@example.com" in before)
+                jobs.resolve(
+                    "statement", run.id, done=f"customer-{run.id.partition(':')[2]}@example.com" in before, result=None
+                )
             until(lambda: not list(jobs.runs()), "all runs have finished")
         assert mail.recipients() == EVERYBODY

@@ -65,6 +65,17 @@ def test_metrics_are_counted_and_names_are_omitted() -> None:
     assert found["tenure.held_seconds"].count == 1  # type: ignore[union-attr]
 
 
+@pytest.mark.shows("V21")
+def test_histograms_tell_milliseconds_from_seconds_and_hours() -> None:
+    reader = InMemoryMetricReader()
+    metrics = OpenTelemetryMetrics(MeterProvider([reader]))
+    for seconds in (0.002, 0.2, 2, 3 * 3600, 2 * DAY):
+        metrics.observe("held_seconds", {"name": "report"}, seconds)
+    data: Any = reader.get_metrics_data()
+    (metric,) = data.resource_metrics[0].scope_metrics[0].metrics
+    assert [count for count in metric.data.data_points[0].bucket_counts if count] == [1] * 5
+
+
 class Traced:
     def __init__(self) -> None:
         self._exporter, provider = InMemorySpanExporter(), TracerProvider()

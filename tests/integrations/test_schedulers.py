@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -87,6 +88,8 @@ def test_scheduler_waits_for_lock_and_then_sends(
     line: str, reader: Reader, tenure_coordinator: tenure.Coordinator
 ) -> None:
     name = line.split()[2]
+    if name == "celery-beat" and sys.version_info >= (3, 12):
+        pytest.skip("django-celery-beat is left out beside the newest Django")
     file, text, key = APPLICATIONS[name]
     reader.save(file, text)
     other_machine = tenure_coordinator.acquire(name, lease_time=60, wait_time=20)

@@ -431,6 +431,20 @@ def test_waiting_process_holds_back_after_an_outage(
     assert round(began[0] - returned, 3) >= 5
 
 
+def test_migration_that_is_applied_by_hand_is_noticed_while_a_group_forms(
+    background: Tenure, tenure_fake: FakeCoordinator, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(type(tenure_fake._backend), "default_timeout_s", lambda self: DAY_S)
+    began = tenure_fake.clock.now()
+    marker: list[bool] = []
+    background.migration("v2", is_applied=lambda: marker)(lambda: pytest.fail("it has no lease"))
+    with tenure_fake.outage(), serving(background):
+        as_time_passes(tenure_fake, lambda: "the backend is unavailable" in caplog.text)
+        marker.append(True)
+        as_time_passes(tenure_fake, lambda: not background.coordinator._backends.is_starting)
+    assert tenure_fake.clock.now() < began + DAY_S
+
+
 def test_rollout_ready_of_an_embedded_node_waits_from_the_start(
     background: Tenure, tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:

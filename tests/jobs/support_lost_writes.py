@@ -214,7 +214,13 @@ class Shop:
         until(self.coordinator.ready, "the store grants leases")
         self.coordinator.jobs.retry("unkeyed", "delayed")
         assert self.stuck() == []
-        until(lambda: not self.coordinator.jobs.problems(), "there is no problem")
+
+        def is_healthy() -> bool:
+            # The schedule's lost periods wait for an operator. ``check_schedule`` judges those.
+            self.coordinator.jobs.dismiss_skipped("schedule")
+            return not self.coordinator.jobs.problems()
+
+        until(is_healthy, "there is no problem")
         assert self.coordinator.jobs.run("unkeyed", "delayed").state == "done"
         for id in self._submitted:
             assert all(self.calls[name, id, step] for name in PLAIN for step in ("first", "second")), id

@@ -24,6 +24,7 @@ from tenure.jobs.model.records import Owner
 from tenure.jobs.storage.access import BackendAccess
 from tenure.stores.runner import StoreLoop
 from tenure.testing import NodeGroup, eventually
+from tests.stores.support_accounts import postgresql_account, redis_account
 from tests.stores.support_servers import Postgres, Redis
 
 _namespaces = itertools.count()
@@ -114,12 +115,16 @@ def backend(kind: str, folder: Any) -> Iterator[Callable[[], str]]:
     if kind == "raft":
         with NodeGroup(folder, size=1) as group:
             yield lambda: group.endpoints
+    elif kind == "redis":
+        with Redis().running() as redis:
+            yield lambda: redis_account(redis, f"{redis.url}?grace=0&durability=memory&namespace=n{next(_namespaces)}")
     else:
-        server = Postgres() if kind == "postgresql" else Redis()
+        server = Postgres()
         # Fifty workers need two connections each. Apart from that, the budgets are measured with default settings.
-        server.command += ["-c", "max_connections=300", "-c", "fsync=on"] * (kind == "postgresql")
+        server.command += ["-c", "max_connections=300", "-c", "fsync=on"]
         with server.running():
-            yield lambda: f"{server.url}?grace=0&namespace=n{next(_namespaces)}"
+            url = postgresql_account(server)
+            yield lambda: f"{url}?grace=0&namespace=n{next(_namespaces)}"
 
 
 @contextlib.contextmanager

@@ -42,6 +42,9 @@ class Shop:
 
     def __init__(self, kind: str, postgres: Callable[[], str], folder: Path) -> None:
         self.awaits, self._kind = kind.startswith("async-"), kind.removeprefix("async-")
+        if "+" in kind:
+            # As in an application, the import precedes the job's first call.
+            pytest.importorskip("sqlalchemy.orm")
         self._path = None if kind not in SQLITE else str(folder / "shop.db")
         self.steps_table = "tenure_steps" if self._path else "tenure.tenure_steps"
         if self._path is None:

@@ -152,7 +152,7 @@ def test_asyncio_job_behaves_like_blocking_job(coordinator: tenure.Coordinator) 
             assert await job.submit_many((each, each) for each in (1, 2, 3))
             await asyncio.to_thread(eventually, lambda: states(coordinator) == {"2": "in_doubt"}, 20)
             (run,) = await jobs.runs("job")
-            await jobs.resolve("job", run.id, done=True)
+            await jobs.resolve("job", run.id, done=True, result=None)
             await asyncio.to_thread(eventually, lambda: not states(coordinator), 20)
             assert (await job.run(2, 2)).state == "done"
 

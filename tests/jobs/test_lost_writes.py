@@ -90,7 +90,7 @@ def test_steps_without_a_key_wait_for_an_operator(tenure_fake: FakeCoordinator, 
     assert (service.effects, "job:in_doubt" in problem_ids(tenure_fake)) == ({"first": 1, "second": 1}, True)
     for step in ("first", "second"):
         assert getattr(only(tenure_fake).doubt, "step", None) == step
-        jobs.resolve("job", "a", done=command == "resolve as done")
+        jobs.resolve("job", "a", done=command == "resolve as done", result=None)
         work(job)
     calls = 1 if command == "resolve as done" else 2
     assert (jobs.run("job", "a").state, service.effects) == ("done", {"first": calls, "second": calls})

@@ -19,6 +19,7 @@ import pytest
 
 import tenure
 from tenure.cli import main
+from tenure.core.postgresql import CREATE_STEPS
 from tenure.jobs.attempt import step_table
 from tenure.jobs.execution import ticker
 from tenure.jobs.storage import JobStorage
@@ -127,8 +128,12 @@ def check_restore(
         assert {run.id for run in stuck if run.job == "unkeyed-parent"} == {f"new:{each}" for each in CUSTOMERS}
         # A call that was in flight during the backup is in doubt for that reason.
         assert all(run.doubt and (run.doubt.node_id or "has lost writes: check" in str(run.error)) for run in stuck)
-        expected = {f"{run.job}:in_doubt" for run in stuck}
-        until(lambda: {each.id for each in shop.coordinator.jobs.problems()} == expected, "only doubts are problems")
+        expected = {f"{run.job}:in_doubt" for run in stuck} | {"schedule:skipped"}
+        # The schedule has a failed period only if the backup caught one of its runs.
+        until(
+            lambda: {each.id for each in shop.coordinator.jobs.problems()} - {"schedule:failed"} == expected,
+            "only doubts and the schedule's lost periods are problems",
+        )
         settle_doubts(shop)
         assert shop.skip_reasons() == {"lost_writes"}
 
@@ -138,7 +143,9 @@ def settle_doubts(shop: Shop) -> None:
     while stuck := shop.stuck():
         for run in stuck:
             assert run.doubt is not None, run
-            shop.coordinator.jobs.resolve(run.job, run.id, done=shop.was_called(run.doubt.key), token=run.doubt.token)
+            shop.coordinator.jobs.resolve(
+                run.job, run.id, done=shop.was_called(run.doubt.key), result=None, token=run.doubt.token
+            )
     shop.check_finished()
     shop.check_schedule(interrupted=1)
 
@@ -236,7 +243,7 @@ def test_step_is_repeated_if_a_failover_loses_only_its_transaction(
     server: DurablePostgres, monkeypatch: pytest.MonkeyPatch, standby_is_visible: bool
 ) -> None:
     server.execute("CREATE TABLE credits (run text); CREATE SCHEMA IF NOT EXISTS tenure")
-    server.execute(step_table.CREATE.format(table="tenure.tenure_steps"))
+    server.execute(CREATE_STEPS.format(table="tenure.tenure_steps"))
     commit = step_table.StepTransaction._commit
 
     async def commit_and_fail_over(*args: Any) -> str:
@@ -471,6 +478,8 @@ def test_pg_upgrade(server: DurablePostgres) -> None:
 
 # Redis.
 
+VOLATILE = f"{GRACE}&durability=memory"
+
 
 def test_first_runs_on_a_new_redis_and_its_backups_need_no_operator() -> None:
     with Redis().running() as redis, Redis().running() as replica:
@@ -480,14 +489,14 @@ def test_first_runs_on_a_new_redis_and_its_backups_need_no_operator() -> None:
             redis.execute("SAVE")
             follow(replica, redis)
 
-        check_all_continue(Shop(EXPIRED_KEY_S), f"{redis.url}?{GRACE}", back_up)
-        check_unkeyed_step_is_refused(f"{redis.url}?{GRACE}")
+        check_all_continue(Shop(EXPIRED_KEY_S), f"{redis.url}?{VOLATILE}", back_up)
+        check_unkeyed_step_is_refused(f"{redis.url}?{VOLATILE}")
 
 
 @pytest.mark.parametrize("survivor", [True, False])
 def test_restart_of_redis_from_a_snapshot(survivor: bool) -> None:
     with Redis().running() as redis:
-        url = f"{redis.url}?{GRACE}"
+        url = f"{redis.url}?{VOLATILE}"
         check_restore(Shop(EXPIRED_KEY_S), url, lambda: redis.execute("SAVE"), redis.restart, survivor)
 
 
@@ -502,9 +511,9 @@ def test_failover_of_redis_to_a_replica_that_is_behind() -> None:
         def fail_over() -> str:
             redis.stop()
             replica.execute("REPLICAOF", "NO", "ONE")
-            return f"{replica.url}?{GRACE}"
+            return f"{replica.url}?{VOLATILE}"
 
-        check_restore(Shop(EXPIRED_KEY_S), f"{redis.url}?{GRACE}", fall_behind, fail_over)
+        check_restore(Shop(EXPIRED_KEY_S), f"{redis.url}?{VOLATILE}", fall_behind, fail_over)
 
 
 @pytest.mark.parametrize("event", ["restart", "failover"])
@@ -523,9 +532,9 @@ def test_keyed_steps_continue_when_redis_keeps_its_data(event: str) -> None:
                 primary = ("SENTINEL", "get-master-addr-by-name", "shop")
                 until(lambda: sentinel.execute(*primary)[1] == str(replica.port), "the replica is the primary")
 
-        with through(shop, f"{url}?{GRACE}", lambda: None, cause, survivor=True):
+        with through(shop, f"{url}?{VOLATILE}", lambda: None, cause, survivor=True):
             assert shop.held() == UNKEYED
-            answer(f"{url}?{GRACE}", None if event == "restart" else began)
+            answer(f"{url}?{VOLATILE}", None if event == "restart" else began)
             settle_doubts(shop)
 
 

@@ -215,13 +215,22 @@ def test_list_is_read_one_batch_at_a_time(tenure_fake: FakeCoordinator, mail: Jo
     assert written == [0] * BATCH + [BATCH] * BATCH + [2 * BATCH]
 
 
-@pytest.mark.parametrize("second", ["ada", "bob"])
-def test_one_id_for_two_customers_is_logged(
-    tenure_fake: FakeCoordinator, caplog: pytest.LogCaptureFixture, second: str
-) -> None:
-    job = tenure.job(tenure_fake, "mistaken")(lambda run, customer: None)
-    assert job.submit_many(("{customer}", customer) for customer in ("ada", second)) == 1
-    assert ("job.repeated_id name=mistaken" in caplog.text) == (second == "bob")
+@pytest.mark.shows("V28")
+@pytest.mark.parametrize("place", [1, 2 * BATCH], ids=["same batch", "later batch"])
+def test_one_id_for_two_customers_is_refused_after_the_other_entries(tenure_fake: FakeCoordinator, place: int) -> None:
+    served = []
+    job = tenure.job(tenure_fake, "mistaken")(lambda run, customer: served.append(customer))
+    listed = [(number, number) for number in range(3 * BATCH)]
+    with pytest.raises(tenure.UsageError, match=r"the id '0' again with other arguments.*\(1 in all\)"):
+        job.submit_many([*listed[:place], (0, "bob"), *listed[place:]])
+    work(job)
+    assert sorted(served) == list(range(3 * BATCH))
+
+
+@pytest.mark.shows("V28")
+def test_equal_entries_may_be_repeated(tenure_fake: FakeCoordinator) -> None:
+    job = tenure.job(tenure_fake, "joined")(lambda run, customer: None)
+    assert job.submit_many([("a", {"x": 1, "y": 2}), ("a", {"y": 2, "x": 1})] * BATCH) == 1
 
 
 def test_asyncio_job_takes_an_asynchronous_list(tenure_fake: FakeCoordinator) -> None:

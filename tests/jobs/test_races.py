@@ -91,7 +91,7 @@ def test_resolution_during_a_lookup_waits_for_the_attempt_and_then_wakes_the_run
     owners: list[object] = []
 
     def lookup(key: str) -> None:
-        tenure_fake.jobs.resolve("job", "a", done=True)
+        tenure_fake.jobs.resolve("job", "a", done=True, result=None)
         owners.append(stored(tenure_fake).owner)
 
     crash(stepping(tenure_fake, kill))

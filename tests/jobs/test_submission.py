@@ -14,7 +14,7 @@ import pytest
 
 import tenure
 from tenure.core.backend import Write
-from tenure.jobs import submission
+from tenure.jobs import adding
 from tenure.jobs.storage.access import BackendAccess
 from tenure.testing import FakeCoordinator, JobDriver, eventually
 from tests.jobs.support_jobs import record_writes, states
@@ -34,7 +34,7 @@ def test_each_id_runs_once_with_its_first_arguments(coordinator: tenure.Coordina
     calls = []
     job = tenure.job(coordinator, "job")(lambda run, text="default": calls.append((run.id, text)))
     job.submit("old", "first")
-    entries: list[Any] = [("old", "second"), (17, "first"), ["17", "second"], ("bare",)]
+    entries: list[Any] = [("old", "second"), (17, "first"), ["17", "first"], ("bare",)]
     assert job.submit_many(iter(entries)) == 2
     assert job.submit_many([]) == 0
     with job:
@@ -65,7 +65,7 @@ def test_writes_are_concurrent_up_to_the_limit(
 
     monkeypatch.setattr(BackendAccess, "_write", counted)
     assert submit_many(tenure_local, [(id, "ada") for id in range(300)], blocks=blocks) == 300
-    assert submission.CONCURRENT_WRITES // 2 < max(in_flight) <= submission.CONCURRENT_WRITES
+    assert adding.CONCURRENT_WRITES // 2 < max(in_flight) <= adding.CONCURRENT_WRITES
 
 
 @pytest.mark.parametrize(
@@ -110,7 +110,7 @@ def test_error_stops_the_submission_and_a_repeat_completes_it(
     failure: type[Exception],
     raised: type[Exception],
 ) -> None:
-    real, tried, entries = submission.add_run, [], [(id, "ada") for id in range(100)]
+    real, tried, entries = adding.add_run, [], [(id, "ada") for id in range(100)]
 
     async def add_run(storage: Any, run: Any) -> bool:
         tried.append(run.id)
@@ -119,7 +119,7 @@ def test_error_stops_the_submission_and_a_repeat_completes_it(
         return await real(storage, run)
 
     with monkeypatch.context() as patch:
-        patch.setattr(submission, "add_run", add_run)
+        patch.setattr(adding, "add_run", add_run)
         with pytest.raises(raised, match=f"{'only 5 runs.*' if accepted else ''}the backend is down"):
             submit_many(tenure_local, entries, blocks=blocks)
     assert len(tried) == accepted + 1

@@ -97,7 +97,7 @@ def test_resolution_is_kept_while_its_run_is_open(tenure_fake: FakeCoordinator) 
     job = stepping(tenure_fake, kill)
     crash(job)
     assert job.run("a").state == "in_doubt"
-    tenure_fake.jobs.resolve("job", "a", done=True)
+    tenure_fake.jobs.resolve("job", "a", done=True, result=None)
     # The first sweep only starts the resolution's retention.
     for _ in range(2):
         tenure_fake.clock.advance(8 * DAY)

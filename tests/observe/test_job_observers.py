@@ -231,6 +231,7 @@ def test_tenure_log_records_identify_run_without_filter(
     ] == [
         ("job.failing", "job", "a", 1),
         ("job.result_not_stored", "job", "a", 2),
+        ("job.return_value_not_stored", "job", "a", 2),
         ("job.done", "job", "a", 2),
     ]
 

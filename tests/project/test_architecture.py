@@ -23,14 +23,14 @@ PRODUCT = ("cluster", "src")
 
 # The layers of docs/architecture.md, lowest first. A module belongs to the longest name that it starts with.
 LAYERS = {
-    "runtime": "runtime _version",
+    "runtime": "runtime errors _version",
     "foundation": "core",
     "adapters": "stores.providers stores.store stores.index stores.connections",
     "backends": "stores cluster",
     "leases": "core.api",
     "features": "jobs electors strategic recipes observe fencing health",
     "coordinator": "_coordinator _connect _connect_raft _serve _settings",
-    "public names": "__init__ _version aio errors types",
+    "public names": "__init__ _version aio types",
     "applications": "cli web integrations testing _options __main__ cluster.__main__",
 }
 LAYER_OF = {f"tenure.{name}.": layer for layer, names in LAYERS.items() for name in names.split()}

@@ -15,7 +15,8 @@ def test_public_api_matches_the_snapshot() -> None:
     now, stored = set(describe()), set(SNAPSHOT.read_text().splitlines())
     changes = [f"- {line}" for line in sorted(stored - now)] + [f"+ {line}" for line in sorted(now - stored)]
     advice = (
-        "If this is intended, follow the deprecation policy in CHANGELOG.md and run python -m tests.project.public_api."
+        "If this is intended, run python -m tests.project.public_api. "
+        "If a working program can notice it, also add an upgrade step to CHANGELOG.md."
     )
     assert not changes, "\n".join(["The public API has changed:", *changes, advice])
 

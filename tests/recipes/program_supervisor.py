@@ -34,5 +34,5 @@ def wanted() -> list[str]:
 
 if __name__ == "__main__":
     coordinator = tenure.connect(NODES)
-    with tenure.recipes.Supervisor(coordinator, wanted, serve, pause=0.01, lease_time=float(LEASE_TIME)):
+    with tenure.Supervisor(coordinator, wanted, serve, pause=0.01, lease_time=float(LEASE_TIME)):
         sys.stdin.read()

@@ -10,7 +10,7 @@ import pytest
 
 import tenure
 import tenure.types
-from tenure.recipes import Limit
+from tenure import Limit
 from tenure.recipes.limit import AsyncLimit
 
 pytestmark = [pytest.mark.quick, pytest.mark.shows("J7")]

@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 
 import tenure
+from tenure import Limit
 from tenure.jobs import Run
-from tenure.recipes import Limit
 from tenure.recipes.limit import AsyncLimit
 from tenure.testing import FakeCoordinator, JobDriver, eventually
 from tests.cli.support_cli import environ
@@ -136,7 +136,7 @@ def test_job_driver_does_not_wait_for_a_rate_limit(tenure_local: tenure.Coordina
 PROGRAM = """
 import sys, time, tenure
 with tenure.connect(sys.argv[1]) as coordinator:
-    limit = tenure.recipes.Limit(coordinator, "api", 3, per=0.5, wait_time=100)
+    limit = tenure.Limit(coordinator, "api", 3, per=0.5, wait_time=100)
     coordinator.state("api")
     print("ready", flush=True)
     input()

@@ -29,6 +29,9 @@ FOUND = {
     "the success of one slot does not hide a timeout in another": ("elections", "group", 698466183),
     "keys spread when the backoff after a long outage ends": ("elections", "mixed", 831503063),
     "keys that share a token are handed over at different times": ("elections", "routine", 228302506),
+    "keys that hang everywhere leave room in their next process": ("elections", "tenants", 54018776),
+    "a restart of the only process does not end the page for its hung keys": ("elections", "mixed", 365113349),
+    "a key moves before its third slow error": ("elections", "repeated", 365113352),
 }
 
 

@@ -22,6 +22,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 import tenure
 from tenure.testing import StoreContract
+from tests.stores.support_accounts import check_leases_and_jobs
 from tests.stores.support_kills import check_mutual_exclusion
 from tests.stores.support_servers import Server
 from tests.support import eventually
@@ -119,6 +120,10 @@ class ServerContract(StoreContract):
             store.trim()
             eventually(lambda: len(connections_to(server) - others) <= 1 + self.monitors, 20.0, "the rest are closed")
             assert store.read("n/a", 10.0).value is None
+
+    @pytest.mark.shows("V15")
+    def test_account_suffices_for_leases_and_jobs(self, server: Any) -> None:
+        check_leases_and_jobs(f"{server.url}{'&' if '?' in server.url else '?'}namespace=backlog", runs=3)
 
     def test_mutual_exclusion_under_kills_freezes_and_restart(self, server: Any, tmp_path: Path) -> None:
         url = f"{server.url}{'&' if '?' in server.url else '?'}namespace=kills"

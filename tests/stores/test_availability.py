@@ -130,13 +130,14 @@ def test_hanging_write_does_not_delay_renewals(url: str, monkeypatch: pytest.Mon
 
 def test_revoked_holder_writes_its_last_checkpoint(url: str) -> None:
     with tenure.connect(url) as coordinator, tenure.connect(url) as operator:
-        with held(coordinator, lease_time=60, auto_extend=True) as lease:
-            coordinator.records.put("checkpoint", b"first", lease=lease)
-            operator.revoke("job")
-            assert isinstance(lease.extend(), NotHeld)
-            assert lease.lost.reason is LossReason.REVOKED
-            for key in ("checkpoint", "summary"):
-                coordinator.records.put(key, b"last", lease=lease)
+        lease = held(coordinator, lease_time=60, auto_extend=True)
+        coordinator.records.put("checkpoint", b"first", lease=lease)
+        operator.revoke("job")
+        assert isinstance(lease.extend(), NotHeld)
+        assert lease.lost.reason is LossReason.REVOKED
+        for key in ("checkpoint", "summary"):
+            coordinator.records.put(key, b"last", lease=lease)
+        lease.release()
         with held(operator), pytest.raises(tenure.FencedError):
             coordinator.records.put("checkpoint", b"late", lease=lease)
 

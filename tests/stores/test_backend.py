@@ -8,16 +8,17 @@ import json
 import os
 import time
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, cast
 
 import pytest
 
 import tenure
+from tenure import MigrationGate
 from tenure.core.lease_state import local_deadline
 from tenure.errors import AuthenticationError, LossReason, ProtocolError
-from tenure.recipes import Migrated, MigrationGate
+from tenure.recipes import Migrated
 from tenure.stores import Document, Seen, lookup
 from tenure.stores.providers.memory import MemoryStore
 from tenure.stores.rules import records
@@ -228,6 +229,8 @@ def test_finished_migration_is_recorded_after_an_outage(
         monkeypatch.setattr(MemoryStore, "swap", unreachable)
 
     monkeypatch.setattr("tenure.recipes.migration.RECORD_TIMEOUT_S", 0.3)
+    # A call gives up one backoff before its timeout, so the two must keep their ratio.
+    monkeypatch.setattr("tenure.stores.tasks.Task.retry_max_s", 0.06)
     assert isinstance(MigrationGate(coordinator).run("schema", migrate), Migrated)
 
 
@@ -245,8 +248,38 @@ def test_undelivered_grant_is_released(coordinator: tenure.Coordinator, monkeypa
     )
 
 
+@contextlib.contextmanager
+def to_be_lost(coordinator: tenure.Coordinator) -> Iterator[tenure.Lease]:
+    lease = held(coordinator)
+    yield lease
+    assert not lease.release()
+
+
+@pytest.mark.shows("V12")
+def test_dead_holder_is_not_listed_while_a_gateways_margin_lasts(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(MemoryStore, "clock_source", "gateway")
+    with tenure.connect(url) as dying:
+        lease = held(dying, lease_time=1, auto_extend=True, free_early=False)
+        assert [each.name for each in dying.leases()] == ["job"]
+        lease.release(tenure.types.Outcome.CANCELLED)
+
+    def is_hidden_but_not_free() -> bool:
+        with tenure.connect(url) as script:
+            return not list(script.leases()) and script.acquire("job") is None
+
+    eventually(is_hidden_but_not_free, 30)
+
+
+@pytest.mark.shows("V14")
+def test_default_timeout_outlasts_a_grace_period(url: str, lose_writes: Callable[[], None]) -> None:
+    with tenure.connect(f"{url}?grace=2", timeout=1) as coordinator:
+        held(coordinator).release()
+        lose_writes()
+        assert held(coordinator).release()
+
+
 def test_lost_lease_is_not_restored_after_new_grant(url: str, lose_writes: Callable[[], None]) -> None:
-    with tenure.connect(f"{url}?grace=0") as one, held(one) as forgotten:
+    with tenure.connect(f"{url}?grace=0") as one, to_be_lost(one) as forgotten:
         lose_writes()
         with tenure.connect(f"{url}?grace=0") as other, held(other):
             assert isinstance(forgotten.extend(), NotHeld)
@@ -260,7 +293,7 @@ def test_lost_lease_is_restored_after_withdrawn_grant(url: str, lose_writes: Cal
 
 
 def test_revoked_lease_is_not_restored_when_revocation_is_lost(url: str, lose_writes: Callable[[], None]) -> None:
-    with tenure.connect(url) as one, tenure.connect(url) as other, held(one) as revoked:
+    with tenure.connect(url) as one, tenure.connect(url) as other, to_be_lost(one) as revoked:
         other.revoke("job", force=True)
         with held(other) as successor:
             lose_writes()
@@ -269,7 +302,7 @@ def test_revoked_lease_is_not_restored_when_revocation_is_lost(url: str, lose_wr
 
 
 def test_revoked_lease_is_not_restored_after_history_overflows(url: str, lose_writes: Callable[[], None]) -> None:
-    with tenure.connect(url) as one, tenure.connect(url) as other, held(one) as revoked:
+    with tenure.connect(url) as one, tenure.connect(url) as other, to_be_lost(one) as revoked:
         other.revoke("job", force=True)
         for _ in range(EVENTS_KEPT):
             held(other).release()
@@ -284,7 +317,7 @@ def test_revoked_lease_is_not_restored_after_history_overflows(url: str, lose_wr
 
 def test_renewal_removes_older_restored_holder(url: str, lose_writes: Callable[[], None]) -> None:
     documents = MemoryStore(url, lookup.NAMESPACE)._table.documents
-    with tenure.connect(url) as one, tenure.connect(url) as other, held(one) as revoked:
+    with tenure.connect(url) as one, tenure.connect(url) as other, to_be_lost(one) as revoked:
         other.revoke("job", force=True)
         with held(other) as successor:
             # Simulate two data losses, the first of which lost only the revocation.
@@ -365,7 +398,8 @@ def test_operations_keep_the_fields_of_a_later_release(coordinator: tenure.Coord
     ("value", "message"),
     [
         (b'{"format":3}', r"newer version of tenure \(format 3\)"),
-        (b'{"format":1,"id":"a","sum":"a3a6bf43","body":{}}', "corrupt"),
+        (b'{"format":1,"id":"a","sum":"a3a6bf43","body":{}}', r"earlier release of tenure \(format 1\)"),
+        (b'{"format":2,"id":"a","sum":"00000000","body":{}}', "corrupt"),
         (b"\xff", "corrupt"),
         (None, "corrupt"),
     ],

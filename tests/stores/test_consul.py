@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+import os
+from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +14,7 @@ import pytest
 import tenure
 from tenure.errors import AuthenticationError
 from tenure.stores import lookup
+from tests.stores.support_clocks import Machine, check_one_holder
 from tests.stores.support_kills import check_leader_failover
 from tests.stores.support_providers import (
     PASSWORD,
@@ -22,12 +25,13 @@ from tests.stores.support_providers import (
     take_and_release,
 )
 from tests.stores.support_servers import Server, running_together
+from tests.support import eventually
 from tests.support.nodes import free_ports
 from tests.support.required import needs
 
 
 class Consul(Server):
-    """A Consul server. If ``first`` is passed, this server joins that member's cluster."""
+    """A Consul agent. If ``first`` is passed, it joins that member's cluster. With a ``size`` of 0, it is a client."""
 
     def __init__(self, size: int = 1, first: Consul | None = None) -> None:
         super().__init__()
@@ -49,7 +53,7 @@ class Consul(Server):
         self.command = [
             "consul",
             "agent",
-            "-server",
+            f"-server={str(size > 0).lower()}",
             "-bind=127.0.0.1",
             "-data-dir=data",
             "-config-file=consul.json",
@@ -99,6 +103,61 @@ def test_previously_valid_token_rejected_is_unavailable(server: Consul) -> None:
         )
         with pytest.raises(tenure.Unavailable, match="ACL not found"):
             store.read("n/a", 10.0)
+
+
+@pytest.mark.shows("V12")
+class TestAgentOnAMachineWhoseClockIsAhead:
+    @pytest.fixture(scope="class")
+    @classmethod
+    def agent(cls, server: Consul) -> Iterator[Consul]:
+        with Consul(0, server).running() as client:
+            yield client
+
+    @pytest.fixture
+    def namespace(self) -> str:
+        return os.urandom(4).hex()
+
+    @pytest.fixture
+    def coordinator(self, server: Consul, namespace: str) -> Iterator[tenure.Coordinator]:
+        with tenure.connect(server.url, namespace=namespace, timeout=30) as connected:
+            yield connected
+
+    @pytest.fixture
+    def gets_lease(
+        self, server: Consul, agent: Consul, namespace: str, tmp_path: Path
+    ) -> Iterator[Callable[[int], bool]]:
+        machine = Machine(tmp_path)
+        with machine.hosting(f"https://127.0.0.1:{agent.port}", agent.authority) as address:
+            token = server.url.rpartition("=")[2]
+            yield partial(machine.gets_lease, f"consul://{address}?token={token}&namespace={namespace}")
+
+    def test_one_holder(self, coordinator: tenure.Coordinator, gets_lease: Callable[[int], bool]) -> None:
+        check_one_holder(coordinator, gets_lease)
+
+    def test_short_lived_scripts_resume_after_a_crash(self, gets_lease: Callable[[int], bool]) -> None:
+        assert gets_lease(0)
+        assert gets_lease(310)
+
+    def test_waiter_takes_over_after_the_lease_time(
+        self, coordinator: tenure.Coordinator, gets_lease: Callable[[int], bool]
+    ) -> None:
+        assert gets_lease(15)
+        eventually(lambda: coordinator.acquire("job", lease_time=60, wait_time=0), 60)
+
+    def test_min_lease_time_is_not_prolonged(
+        self, coordinator: tenure.Coordinator, gets_lease: Callable[[int], bool]
+    ) -> None:
+        options = tenure.ElectionOptions(lease_time=60, min_lease_time=60, wait_time=0, auto_extend=True)
+        assert tenure.LeaderElector(coordinator, options).run_if_leader("job", lambda: "called") == "called"
+        assert not gets_lease(0)
+        assert gets_lease(63)
+
+    def test_lease_that_serves_as_a_timer_is_not_prolonged(
+        self, coordinator: tenure.Coordinator, gets_lease: Callable[[int], bool]
+    ) -> None:
+        assert coordinator.acquire("job", lease_time=60)
+        assert not gets_lease(0)
+        assert gets_lease(63)
 
 
 def test_cluster_of_three_survives_the_loss_of_its_leader(tmp_path: Path) -> None:

@@ -73,7 +73,7 @@ class Firewall(Links):
         return b"", CLIENT
 
 
-@pytest.mark.parametrize("make_server", [DurablePostgres, Redis])
+@pytest.mark.parametrize("make_server", [DurablePostgres, lambda: Redis("appendonly yes")], ids=["postgresql", "redis"])
 def test_calls_succeed_after_all_pooled_connections_were_dropped(
     make_server: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

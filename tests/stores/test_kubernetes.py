@@ -6,6 +6,7 @@ import contextlib
 import json
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,8 @@ import yaml  # type: ignore[import-untyped]
 import tenure
 from tenure.errors import AuthenticationError
 from tenure.stores import lookup
+from tests.stores.support_accounts import check_leases_and_jobs, printed_setup
+from tests.stores.support_clocks import Machine, check_one_holder
 from tests.stores.support_etcd import Etcd
 from tests.stores.support_providers import PASSWORD, ServerContract, certificates, connection_error, http
 from tests.stores.support_servers import Server
@@ -45,6 +48,14 @@ class ApiServer(Server):
             "POST" if body else "GET", f"https://127.0.0.1:{self.port}{path}", body, self.authority, "Bearer admin"
         )
 
+    def apply(self, manifest: str) -> None:
+        """Create the missing objects, as ``kubectl apply`` does in a context whose namespace is ``shop``."""
+        for each in yaml.safe_load_all(manifest):
+            group = "api/v1" if each["apiVersion"] == "v1" else f"apis/{each['apiVersion']}"
+            path = f"/{group}/namespaces/{each['metadata'].get('namespace', 'shop')}/{each['kind'].lower()}s"
+            if each["metadata"]["name"] not in [item["metadata"]["name"] for item in self.execute(path)["items"]]:
+                self.execute(path, each)
+
     def kubeconfig(self, path: Path, token: str) -> str:
         cluster = {"server": f"https://127.0.0.1:{self.port}", "certificate-authority": self.authority}
         contexts = [
@@ -69,9 +80,7 @@ def server() -> Iterator[ApiServer]:
     needs("kubernetes", "kubernetes", "kube-apiserver", "etcd")
     with Etcd().running() as etcd, ApiServer(etcd).running() as api:
         api.execute("/api/v1/namespaces", {"metadata": {"name": "shop"}})
-        for each in yaml.safe_load_all(lookup.find("kubernetes://").store().setup()):
-            group = "api/v1" if each["apiVersion"] == "v1" else f"apis/{each['apiVersion']}"
-            api.execute(f"/{group}/namespaces/shop/{each['kind'].lower()}s", each)
+        api.apply(printed_setup("kubernetes://"))
         issued = api.execute("/api/v1/namespaces/shop/serviceaccounts/tenure-leases/token", {"spec": {}})
         api.token = issued["status"]["token"]
         api.kubeconfig(Path(api.home, "config"), api.token)
@@ -107,6 +116,38 @@ def test_pod_uses_its_service_account_and_kubectl_shows_the_holder(
         assert item["metadata"]["name"].startswith("tenure-n-nightly-report-")
         assert item["spec"]["holderIdentity"] == lease.node_id
         lease.release()
+
+
+@pytest.mark.shows("V15")
+def test_printed_manifest_binds_the_pods_account_in_a_namespace_of_its_own(server: ApiServer) -> None:
+    url = server.url.replace("://", "://leases")
+    manifest = printed_setup(url)
+    assert manifest in connection_error(url, tenure.UsageError)
+    assert "kubectl create namespace leases" in manifest
+    server.execute("/api/v1/namespaces", {"metadata": {"name": "leases"}})
+    server.apply(manifest)
+    path = "/apis/authorization.k8s.io/v1/subjectaccessreviews"
+    wanted = {"namespace": "leases", "group": "coordination.k8s.io", "resource": "leases", "verb": "get"}
+    review = {"spec": {"user": "system:serviceaccount:shop:tenure-leases", "resourceAttributes": wanted}}
+    eventually(lambda: server.execute(path, review)["status"]["allowed"], 20, "the binding has taken effect")
+    check_leases_and_jobs(url, runs=3)
+
+
+@pytest.mark.shows("V15")
+def test_manifest_has_a_placeholder_if_the_pods_namespace_is_unknown(server: ApiServer, tmp_path: Path) -> None:
+    manifest = printed_setup(f"kubernetes://other?kubeconfig={tmp_path}/absent")
+    with pytest.raises(OSError, match="NAMESPACE_OF_YOUR_PODS"):
+        server.apply(manifest)
+
+
+@pytest.mark.shows("V12")
+def test_one_holder_with_an_api_server_on_a_machine_whose_clock_is_ahead(server: ApiServer, tmp_path: Path) -> None:
+    machine = Machine(tmp_path)
+    address = f"https://127.0.0.1:{server.port}"
+    with machine.hosting(address, server.authority) as ahead, tenure.connect(server.url, namespace="ahead") as one:
+        url = server.kubeconfig(config := tmp_path / "config", server.token)
+        config.write_text(config.read_text().replace(address, f"http://{ahead}"))
+        check_one_holder(one, partial(machine.gets_lease, f"{url}&namespace=ahead"))
 
 
 def test_permission_error_shows_required_role(server: ApiServer) -> None:

@@ -8,13 +8,17 @@ import os
 import sqlite3
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 import tenure
 from tenure.observe.history import SQLiteSink
 from tenure.runtime import logs
+from tenure.stores.providers.memory import MemoryStore
 from tenure.stores.providers.sqlite import SqliteStore
+from tenure.stores.rules import documents
 from tenure.testing import StoreContract
 from tests.stores.support_kills import check_mutual_exclusion
 
@@ -105,3 +109,39 @@ def test_revocation_is_logged(force: bool, level: str, caplog: pytest.LogCapture
     logs.flush(30)
     event = f"lease.revoke_requested name=job slot=None token=None force={force}"
     assert [record.levelname for record in caplog.records if event in record.getMessage()] == [level]
+
+
+def commits_of(file: Path) -> int:
+    """Return the file change counter in SQLite's header."""
+    return int.from_bytes(file.read_bytes()[24:28], "big")
+
+
+@pytest.mark.shows("V42")
+def test_runs_of_a_list_share_their_commits_on_sqlite(tmp_path: Path) -> None:
+    file = tmp_path / "tenure.db"
+    with tenure.connect(f"sqlite:///{file}", timeout=60) as coordinator:
+        assert tenure.job(coordinator, "mail")(lambda run: None).submit_many((n,) for n in range(500)) == 500
+    assert commits_of(file) < 50
+
+
+@pytest.mark.shows("V41")
+def test_each_renewal_of_many_leases_is_one_write(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(documents, "CACHED_MAX", 4)
+    swapped: list[bool] = []
+    swap = MemoryStore.swap
+
+    def counted(self: MemoryStore, *request: Any) -> Any:
+        answer = swap(self, *request)
+        swapped.append(answer[0])
+        return answer
+
+    with tenure.connect("memory:") as coordinator:
+        leases = [coordinator.acquire(f"tenant/{n}", lease_time=600) for n in range(20)]
+        with monkeypatch.context() as patch:
+            patch.setattr(MemoryStore, "swap", counted)
+            patch.setattr(documents, "decode", Mock(side_effect=AssertionError("a document was read again")))
+            for lease in filter(None, leases):
+                lease.extend(600)
+        for lease in filter(None, leases):
+            lease.release()
+    assert swapped == [True] * 20

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-import tenure
 from tenure.errors import AuthenticationError
+from tests.stores.support_accounts import check_leases_and_jobs
 from tests.stores.support_kills import check_leader_failover
-from tests.stores.support_providers import PASSWORD, ServerContract, connection_error, take_and_release
+from tests.stores.support_providers import PASSWORD, ServerContract, connection_error
 from tests.stores.support_servers import Server, running_together
 from tests.support import eventually
 from tests.support.required import needs
@@ -67,8 +67,18 @@ def test_server_without_replicas_works_with_the_right_password() -> None:
         url = f"mongodb://app:{PASSWORD}@127.0.0.1:{alone.port}"
         assert "authSource" in connection_error(url.replace(PASSWORD, PASSWORD * 2), AuthenticationError)
         assert "readWrite" in connection_error(f"{url}/other?authSource=admin", AuthenticationError)
-        with tenure.connect(url) as coordinator:
-            take_and_release(coordinator)
+        check_leases_and_jobs(url, runs=3)
+
+
+@pytest.mark.shows("V12")
+def test_clock_of_mongos_counts_as_a_gateways(server: Mongodb, monkeypatch: pytest.MonkeyPatch) -> None:
+    with TestMongodb().opened(server.url) as store:
+        assert store.clock_source == "database"
+    database = importlib.import_module("pymongo.database").Database
+    command = database.command
+    monkeypatch.setattr(database, "command", lambda *arguments: command(*arguments) | {"msg": "isdbgrid"})
+    with TestMongodb().opened(server.url) as store:
+        assert store.clock_source == "gateway"
 
 
 def test_cluster_of_three_survives_the_loss_of_its_leader(tmp_path: Path) -> None:

@@ -10,6 +10,7 @@ import pytest
 import tenure
 from tenure.errors import AuthenticationError
 from tenure.stores import FIRST_EPOCH, lookup
+from tests.stores.support_accounts import printed_setup
 from tests.stores.support_mysql import Mysql
 from tests.stores.support_providers import (
     PASSWORD,
@@ -25,17 +26,25 @@ from tests.support import eventually
 def server(request: pytest.FixtureRequest) -> Iterator[Mysql]:
     with Mysql(request.param).running() as started:
         started.execute("CREATE DATABASE shop")
+        # The MariaDB server runs without accounts.
+        if request.param == "mysql":
+            started.url = started.url.replace("root@", "shop@")
+            started.execute("CREATE USER shop", "USE shop", *printed_setup(started.url).split(";")[:-1])
         yield started
+
+
+def as_root(server: Mysql, database: str) -> str:
+    return f"mysql://root@127.0.0.1:{server.port}/{database}"
 
 
 class TestMysql(ServerContract):
     def test_every_change_of_server_starts_a_new_epoch(self, server: Mysql) -> None:
         server.execute("CREATE DATABASE moves", "SET GLOBAL server_id = 1")
-        with self.opened(server.url.replace("shop", "moves")) as store:
+        with self.opened(as_root(server, "moves")) as store:
             epochs = [store.read("n/a", 5.0).epoch]
         for server_id in (2, 1):
             server.execute(f"SET GLOBAL server_id = {server_id}")
-            with self.opened(server.url.replace("shop", "moves")) as store:
+            with self.opened(as_root(server, "moves")) as store:
                 epochs.append(store.read("n/a", 5.0).epoch)
         assert len(set(epochs)) == 3
         assert [epoch.startswith(FIRST_EPOCH) for epoch in epochs] == [True, False, False]
@@ -89,5 +98,5 @@ def test_unprivileged_account_works_after_setup_sql(server: Mysql) -> None:
 
 def test_table_of_another_version_is_refused(server: Mysql) -> None:
     server.execute("CREATE DATABASE old", "CREATE TABLE old.tenure_documents (name INT, version INT, value INT)")
-    error = connection_error(server.url.replace("shop", "old"), tenure.UsageError)
+    error = connection_error(as_root(server, "old"), tenure.UsageError)
     assert "incompatible version of tenure; keep this data" in error

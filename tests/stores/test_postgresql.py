@@ -26,6 +26,7 @@ from tenure.stores import connect, lookup
 from tenure.testing import StoreContract
 from tenure.types import Extended
 from tests.electors.support_forms import failing
+from tests.stores.support_accounts import postgresql_account
 from tests.stores.support_kills import check_mutual_exclusion
 from tests.stores.support_memory import expire_soon
 from tests.stores.support_memory import frequent_renewals as frequent_renewals
@@ -56,9 +57,10 @@ def held(coordinator: tenure.Coordinator, name: str = "job", **options: Any) -> 
 
 @pytest.mark.quick
 class TestDirect(StoreContract):
-    @pytest.fixture
-    def store_url(self, server: Postgres) -> str:
-        return server.url.replace("postgresql:", "postgresql+psycopg:")
+    @pytest.fixture(scope="class")
+    @classmethod
+    def store_url(cls, server: Postgres) -> str:
+        return postgresql_account(server).replace("postgresql:", "postgresql+psycopg:")
 
 
 class TestBehindPgBouncer(StoreContract):
@@ -277,6 +279,20 @@ def test_tls_checks_the_certificate_and_the_password(tls: tuple[Postgres, str], 
     assert "horse" not in str(raised.value)
     trustme.CA().cert_pem.write_to_path(tmp_path / "ca.pem")
     refusal(lambda: tenure.connect(checked, timeout=1), "certificate verify failed")
+
+
+@pytest.mark.shows("V21")
+def test_missing_tls_is_not_blamed_on_the_password(tls: tuple[Postgres, str]) -> None:
+    def hint(url: str) -> str:
+        with pytest.raises(AuthenticationError) as raised:
+            tenure.connect(url, timeout=30)
+        return raised.value.hint
+
+    _, url = tls
+    assert "sslmode=require" in hint(f"{url}?sslmode=disable")
+    # By default, libpq tries again without TLS, so the message has both refusals.
+    assert hint(url.replace("right", "wrong")) == "check the user and the password"
+    assert "sslmode" not in hint(url.replace("app:", "nobody:"))
 
 
 def test_passfile_is_read_again_after_the_password_has_changed(tls: tuple[Postgres, str], tmp_path: Path) -> None:

@@ -89,17 +89,19 @@ def test_locked_record_is_skipped_and_retried_after_a_pause(server: DurablePostg
     assert (list(answer.documents), answer.next_in_s) == (["r/job/b"], take.LOCKED_RETRY_S)
 
 
+@pytest.mark.shows("V45")
 def test_outbox_wakes_one_client_without_touching_its_row(server: DurablePostgres, store: Store) -> None:
     outbox: Any = store.outbox()
     sql, *values = outbox.insertion("job", ["{}"])
     want = Want(OUTBOX_LIST, (), 0, 0)
     with waiting(server, store, want) as first, waiting(server, store, want) as last:
         with psycopg.connect(server.url) as session:
-            session.execute("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE")
-            session.execute("SELECT")
-            server.execute("UPDATE tenure.tenure_waiting SET level = 0")
             session.execute(sql.replace("?", "%s"), values)
-            server.execute("SELECT FROM tenure.tenure_waiting FOR UPDATE NOWAIT")
+        server.execute("SELECT pg_notify(client, 'key inserted') FROM tenure.tenure_waiting")
+        assert [each.get(timeout=TIMEOUT_S) for each in (first, last)] == ["inserted"] * 2
+        with psycopg.connect(server.url) as session:
+            session.execute("SELECT FROM tenure.tenure_waiting FOR UPDATE")
+            outbox.wake(TIMEOUT_S)
         assert last.get(timeout=TIMEOUT_S) == OUTBOX_LIST
         assert waiters(server, store) == [OUTBOX_LIST] * 2
         server.execute("SELECT pg_notify(client, 'key marker') FROM tenure.tenure_waiting")

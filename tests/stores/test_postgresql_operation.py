@@ -218,6 +218,7 @@ database = {"ENGINE": "django.db.backends.postgresql", "HOST": "127.0.0.1", "POR
 django.conf.settings.configure(
     DATABASES={"default": {**database, "CONN_MAX_AGE": int(max_age)}},
     INSTALLED_APPS=["tenure.integrations.django"],
+    SILENCED_SYSTEM_CHECKS=["tenure.E002"],
     TENURE={"CONNECT": "database?max_connections=3"},
 )
 django.setup()

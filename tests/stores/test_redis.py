@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import os
 import re
 import socket
 import subprocess
@@ -20,8 +21,10 @@ import tenure
 from tenure.errors import AuthenticationError, LossReason
 from tenure.runtime import logs
 from tenure.stores import connect, lookup
-from tenure.stores.store import Read, Swap
+from tenure.stores.providers._redis_script import SCRIPT
+from tenure.stores.store import Read, Store, Swap
 from tenure.testing import StoreContract
+from tests.stores.support_accounts import check_leases_and_jobs, printed_setup, redis_account
 from tests.stores.support_kills import check_mutual_exclusion
 from tests.stores.support_memory import frequent_renewals as frequent_renewals
 from tests.stores.support_memory import held
@@ -42,7 +45,14 @@ def command(*words: str) -> subprocess.CompletedProcess[str]:
 class TestRedis(StoreContract):
     @pytest.fixture
     def store_url(self, server: Redis) -> str:
+        self.server = server
         return f"{server.url}/3"
+
+    @contextlib.contextmanager
+    def opened(self, url: str, namespace: str | None = None) -> Iterator[Store]:
+        namespace = namespace or f"test-{os.urandom(6).hex()}"
+        with super().opened(redis_account(self.server, url, namespace), namespace) as store:
+            yield store
 
 
 class TestValkey(StoreContract):
@@ -116,6 +126,9 @@ def test_tls_checks_the_certificate(tmp_path: Path) -> None:
         tenure.connect(f"rediss://127.0.0.1:{port}?grace=0&ssl_cert_reqs=CERT_NONE").close()
         checked = f"rediss://127.0.0.1:{port}?grace=0&ssl_cert_reqs=CERT_REQUIRED"
         refusal(lambda: tenure.connect(checked, timeout=1), "certificate verify failed")
+        refusal(
+            lambda: tenure.connect(f"redis://127.0.0.1:{port}", timeout=1), "if this port expects TLS, use rediss://"
+        )
 
 
 def test_first_host_that_hangs_leaves_time_for_the_second(server: Redis) -> None:
@@ -199,6 +212,21 @@ def test_outage_is_unavailable_and_ends_the_lease() -> None:
         # After a pause, the short lease may have ended before the outage began.
         expire_now(long)
         assert long.lost.reason is LossReason.UNREACHABLE
+
+
+@pytest.mark.shows("V15")
+def test_printed_account_works_off_a_backlog(server: Redis) -> None:
+    server.execute("ACL", "LOG", "RESET")
+    check_leases_and_jobs(redis_account(server, f"{server.url}?grace=0&durability=memory&namespace=backlog"))
+    # The script ignores some refusals. Only redis-py's optional greeting may be among them.
+    refused = {entry[entry.index("object") + 1] for entry in server.execute("ACL", "LOG")}
+    assert {each for each in refused if not each.startswith("client")} == set()
+
+
+@pytest.mark.shows("V15")
+def test_printed_account_has_every_command_of_the_script() -> None:
+    called = {f"+{name.lower()}" for name in re.findall(r"redis\.p?call\('(\w+)'", SCRIPT.decode())}
+    assert {"+zadd", "+time"} < called <= set(printed_setup("redis://").split())
 
 
 def test_printed_permissions_suffice_and_a_wrong_password_is_not_shown(server: Redis) -> None:

@@ -32,7 +32,7 @@ def requests(server: Redis) -> int:
 
 @pytest.mark.usefixtures("leases_outlast_grace")
 def test_first_run_on_a_new_server_needs_no_init(server: Redis) -> None:
-    with tenure.connect(f"{server.url}?grace=0.5", wait=False) as coordinator:
+    with tenure.connect(f"{server.url}?grace=0.5&durability=memory", wait=False) as coordinator:
         job = tenure.job(coordinator, "mail")(lambda run: None)
         job.submit("first")
         assert job.run("first").state == "done"
@@ -40,7 +40,7 @@ def test_first_run_on_a_new_server_needs_no_init(server: Redis) -> None:
 
 @pytest.mark.usefixtures("leases_outlast_grace")
 def test_backup_and_new_replica_do_not_fail_pending_runs(server: Redis) -> None:
-    with tenure.connect(f"{server.url}?grace=0.5") as coordinator, Redis().running() as replica:
+    with tenure.connect(f"{server.url}?grace=0.5&durability=memory") as coordinator, Redis().running() as replica:
         eventually(coordinator.ready, PATIENCE_S, "the first grace period is over")
         job = tenure.job(coordinator, "mail")(lambda run: None)
         job.submit("before-the-backup")

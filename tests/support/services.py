@@ -26,6 +26,7 @@ import os, stripe
 stripe.api_key, stripe.api_base, stripe.enable_telemetry = "sk_test_example", os.environ["STRIPE_API_BASE"], False
 """
 CARD = "pm_card"
+_CHARGE_STATUS = {"succeeded": "succeeded", "processing": "pending", "requires_payment_method": "failed"}
 
 
 class StripeServer(ThreadingTCPServer):
@@ -57,6 +58,7 @@ class StripeServer(ThreadingTCPServer):
         self.declined: set[str] = set()
         self.pending: set[str] = set()
         self.without_card: set[str] = set()
+        self.minimum = 50
         self.hangs_for: str | None = None
         self.hanging, self.closing = threading.Event(), threading.Event()
         self._accepted_at: deque[float] = deque()
@@ -116,13 +118,17 @@ class StripeServer(ThreadingTCPServer):
                 return 200, {"id": customer, "object": "customer"}
             if customer in self.without_card or form.get("payment_method") != CARD:
                 return 400, {"error": {"type": "invalid_request_error", "message": "No such payment method"}}
+            if int(form.get("amount", self.minimum)) < self.minimum:
+                return 400, {"error": {"type": "invalid_request_error", "code": "amount_too_small", "message": "Small"}}
+            status = self._status(form)
+            charge = {"object": "charge", "status": _CHARGE_STATUS.get(status), "refunded": False, "disputed": False}
             new = {
                 "id": f"pi_{len(self.payments)}",
                 "object": "payment_intent",
                 "customer": customer,
-                "status": self._status(form),
+                "status": status,
                 "last_payment_error": {"code": "card_declined"} if customer in self.declined else None,
-                "latest_charge": {"object": "charge", "refunded": False, "disputed": False},
+                "latest_charge": charge if charge["status"] else None,
                 "metadata": {"invoice": form["metadata[invoice]"]} if "metadata[invoice]" in form else {},
             }
             payment = self.payments.setdefault(key, new)

@@ -21,7 +21,7 @@ from typing import Any
 
 import tenure
 from bench.report import ROOT, argument_parser, print_line
-from tenure.recipes import Supervisor
+from tenure import Supervisor
 from tenure.testing import eventually
 from tests.simulation.elections.checks import HEALTH_EVERY_S, Health, Judge
 from tests.simulation.elections.incidents import healthy, with_outage

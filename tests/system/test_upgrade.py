@@ -15,6 +15,7 @@ import pytest
 import tenure
 from bench.report import ROOT
 from tests.support.postgres import find_programs
+from tests.support.released import RELEASED, has_revision
 from tests.support.required import library
 
 pytestmark = [pytest.mark.campaign, pytest.mark.timeout(1200), pytest.mark.shows("S8")]
@@ -48,11 +49,25 @@ def wheel_of_this_release(directory: Path, module: str = "", added_line: str = "
 
 
 def test_upgrade_from_the_same_code_passes(tmp_path: Path) -> None:
-    """A source archive has no revision to build, so there the earlier release is a wheel."""
-    has_revisions = (ROOT / ".git").exists() and shutil.which("git")
-    status, output = upgrade("HEAD" if has_revisions else wheel_of_this_release(tmp_path))
+    status, output = upgrade(wheel_of_this_release(tmp_path))
     assert status == 0, output
     assert output.count("orders were shipped") == 2
+
+
+def test_the_latest_release_shares_a_sqlite_file_with_this_one() -> None:
+    """``.ci/run`` tries the other backends."""
+    if not has_revision(RELEASED):
+        pytest.skip("needs the git history")
+    status, output = upgrade("--only", "sqlite")
+    assert status == 0, output
+    assert re.search(r"^sqlite .* orders were shipped", output, re.MULTILINE), output
+
+
+def test_checkout_without_the_latest_release_skips_the_trial(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setenv("GIT_DIR", str(tmp_path))
+    status, output = upgrade()
+    assert status == 0, output
+    assert output.startswith(f"SKIPPED: the upgrade from {RELEASED[:8]} needs that commit")
 
 
 @pytest.mark.parametrize(
@@ -61,7 +76,7 @@ def test_upgrade_from_the_same_code_passes(tmp_path: Path) -> None:
         ("raft", "cluster/net/self_signed.py", '_BINDING_PREFIX = b"other:"', "different secrets"),
         # Each release has its own holders, and it is a matter of timing which safety check notices that first.
         ("postgresql", "stores/rules/names.py", 'NAMES = "other/"', r"(holders|token|twice|repeated).*: in .* and in "),
-        ("postgresql", "electors/reports/records.py", "FORMAT = 0", "elections lacks the error of replica a"),
+        ("postgresql", "electors/reports/records.py", "FORMAT = 99", "health lacks the failing leader of replica"),
     ],
     ids=["handshake", "names-of-leases", "election-reports"],
 )

@@ -241,9 +241,10 @@ def test_in_doubt_run_is_shown_counted_and_resolved_by_admin(url: str, admin: te
     }
     for auth, changes, status in (
         (VIEWER, {}, 401),
-        (ADMIN, {"token": 1}, 400),
+        (ADMIN, {}, 400),
+        (ADMIN, {"result": None, "token": 1}, 400),
         (ADMIN, {"command": "names"}, 400),
-        (ADMIN, {}, 200),
+        (ADMIN, {"result": None}, 200),
     ):
         assert (
             httpx.post(f"{url}/api/job", json={**answer, **changes}, auth=auth, headers=ACTION_HEADERS).status_code

@@ -12,13 +12,13 @@ from typing import Any
 import pytest
 
 import tenure
+from tenure import MigrationGate, Supervisor
 from tenure.cluster.platform import machine
 from tenure.core.problems import runbook_link
 from tenure.electors.leadership.leader import LeaderService
 from tenure.electors.reports import progress, records, reporter
 from tenure.electors.reports.status import request_step_down
 from tenure.health import backend
-from tenure.recipes import MigrationGate, Supervisor
 from tenure.runtime.steps import without_loop
 from tenure.strategic import RankedStrategy
 from tests.cluster.group.conftest import fleet
@@ -280,6 +280,26 @@ def test_a_supervisor_lists_its_keys_and_an_elector_its_runs(browser: Browser, s
     browser.run("location.hash = '#/elections/report'")
     browser.sees("#who-led", "web-1 Released")
     assert "No leader" not in browser.text("main"), "an elector has no leader between its runs"
+
+
+@pytest.mark.shows("V37")
+def test_a_supervisor_marks_its_failing_and_waiting_keys(browser: Browser, stack: ExitStack) -> None:
+    def work(key: str) -> None:
+        if key == "umbrella":
+            raise OSError("<b>no database</b>")
+        if key == "globex":
+            raise tenure.NotDone("HTTP 429", retry_after=600)
+
+    coordinator = stack.enter_context(tenure.local(node_id="web-1"))
+    stack.enter_context(Supervisor(coordinator, lambda: ["acme", "globex", "umbrella"], work, name="tenants"))
+    browser.open(stack.enter_context(serving(coordinator)), ADMIN)
+    browser.sees(row("tenants"), "1 key failing")
+    browser.run("location.hash = '#/elections/tenants'")
+    browser.sees(
+        "#leaders", "3 · 1 failing", "umbrella OSError: <b>no database</b> Failing", "HTTP 429 Waiting", "acme"
+    )
+    browser.screenshots("troubled-keys")
+    assert browser.text("#leaders").count("umbrella") == 1
 
 
 def test_a_grace_period_is_a_countdown_and_not_an_outage(

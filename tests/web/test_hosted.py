@@ -77,8 +77,9 @@ client.force_login(bob)
 token = {"X-CSRFToken": client.cookies["csrftoken"].value}
 assert [client.get("/tenure/").status_code, client.get("/tenure/api/jobs").status_code, pause(**token)] == [403] * 3
 client.force_login(eve)
-token = dict([client.get("/tenure/api/overview").json()["csrf"]])
-assert (pause(**token), client.get("/tenure/api/job?name=mail&run=a").json()["run"]["args"]) == (403, [None])
+token = {"X-CSRFToken": client.cookies["csrftoken"].value}
+assert [client.get(url).status_code for url in ("/tenure/", "/tenure/api/job?name=mail&run=a")] == [403] * 2
+assert pause(**token) == 403
 assert post_large_body(**token) == (403, 5)
 client.force_login(ada)
 assert b"ada@example.com" in client.get("/tenure/api/job?name=mail&run=a").content
@@ -215,15 +216,16 @@ def test_flask_session_guards_the_dashboard(url: str, monkeypatch: pytest.Monkey
 
 
 RESTRICTED = """
-from prepare import eve
+from prepare import coordinator, eve
 from django.contrib.auth.models import Permission
 from django.test import Client
 
 client = Client(headers={"X-Tenure": "1"})
 client.force_login(eve)
-for status, paused in ((403, False), (200, True)):
+for status in (403, 200):
     response = client.post("/tenure/api/job", {"command": "pause", "name": "mail"}, "application/json")
-    assert (response.status_code, client.get("/tenure/api/job?name=mail").json()["paused"]) == (status, paused)
+    assert (response.status_code, client.get("/tenure/api/job?name=mail").status_code) == (status, status)
+    assert coordinator.jobs.state("mail").paused == (status == 200)
     eve.user_permissions.add(Permission.objects.get(codename="change_user"))
 """
 
@@ -237,8 +239,8 @@ def test_django_staff_user_with_the_named_permission_runs_commands(tmp_path: Pat
         servers.run("python visit.py")
 
 
-@pytest.mark.shows("L23")
-def test_django_lets_staff_look_and_superusers_act_with_the_csrf_token(tmp_path: Path) -> None:
+@pytest.mark.shows("L23", "V32")
+def test_django_admits_only_superusers_who_act_with_the_csrf_token(tmp_path: Path) -> None:
     pytest.importorskip("django")
     with Servers(tmp_path, DJANGO, DJANGO_SETTINGS_MODULE="settings") as servers:
         printed = servers.run("python visit.py")
@@ -283,9 +285,10 @@ def test_superuser_logs_in_to_django_and_presses_a_button(browser: Browser, tmp_
         assert "Traceback" not in servers.log()
 
 
-def test_admin_logs_in_to_the_first_fastapi_example(browser: Browser, tmp_path: Path) -> None:
+def test_admin_logs_in_to_a_dashboard_that_anyone_may_view(browser: Browser, tmp_path: Path) -> None:
     pytest.importorskip("fastapi")
-    port, files = free_ports(1)[0], {"shop.py": examples("docs/integrations/fastapi.md")["shop"], **mail_helper()}
+    program = examples("docs/integrations/fastapi.md")["shop"].replace("=password)", "=password, insecure=True)")
+    port, files = free_ports(1)[0], {"shop.py": program, **mail_helper()}
     url = f"http://127.0.0.1:{port}/tenure/"
     variables = {"TENURE_CONNECT": "sqlite:///tenure.db", "TENURE_ADMIN_PASSWORD": "only-on-my-laptop"}
     with MailServer() as mail, Servers(tmp_path, files, MAIL_SERVER=mail.address, **variables) as servers:

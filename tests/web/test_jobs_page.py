@@ -11,7 +11,7 @@ import pytest
 
 import tenure
 import tenure.types
-from tenure.jobs.model.records import Cursor, Duplicate, Intent, Registration, Skip
+from tenure.jobs.model.records import Cursor, Duplicate, FailedTimes, Intent, Registration, Skip
 from tenure.jobs.storage import JobStorage
 from tenure.runtime.steps import without_loop
 from tests.jobs.support_jobs import states
@@ -130,6 +130,7 @@ def test_run_details_show_error_attempts_and_steps(browser: Browser, busy: str) 
     assert browser.text("#news") == "", "Enter cancels the dialog"
 
 
+@pytest.mark.shows("V20")
 def test_admin_commands_ask_for_confirmation_and_explain_their_effect(
     browser: Browser, own: tuple[tenure.Coordinator, str]
 ) -> None:
@@ -146,7 +147,7 @@ def test_admin_commands_ask_for_confirmation_and_explain_their_effect(
         browser.press(label, near)
         browser.sees("#confirm-text", message)
         if label == "Mark as done":
-            browser.driver.find_element("id", "result").send_keys('"id-7"')
+            browser.driver.find_element("id", "result").send_keys('["id-7", 1326478901234567891]')
         browser.press(confirm_label)
         browser.sees("#news", news)
 
@@ -155,8 +156,12 @@ def test_admin_commands_ask_for_confirmation_and_explain_their_effect(
     assert (mail.run("a", True).state, mail.run(hostile, False).state) == ("in_doubt", "failed")
     browser.sees("#problems", f"invalid literal for int() with base 10: '{hostile}'")
     assert not browser.run("return document.images.length")
+    browser.press("Mark as done")
+    browser.press("Yes, continue")
+    browser.sees("#news", "enter a result, or null if the step returns nothing")
+    assert coordinator.jobs.run("mail", "a").state == "in_doubt"
     confirm("Mark as done", "it never will", "Yes, continue", "Run a continues")
-    assert (mail.run("a", True).state, results) == ("done", ["id-7"])
+    assert (mail.run("a", True).state, results) == ("done", [["id-7", 1326478901234567891]])
     confirm("Retry", "code outside a step runs again", "Retry run", "will be retried")
     assert coordinator.jobs.run("mail", hostile).state == "ready"
     browser.press("mail")
@@ -211,6 +216,18 @@ def test_every_badge_of_a_job_fits_its_column(browser: Browser, own: tuple[tenur
             });
         """
         assert browser.run(too_wide) == []
+
+
+@pytest.mark.shows("V26")
+def test_admin_dismisses_a_failed_period(browser: Browser, own: tuple[tenure.Coordinator, str]) -> None:
+    coordinator, url = own
+    for record in (Registration("webhooks", "schedule"), Cursor(failed=[FailedTimes(1000, 1000)])):
+        assert without_loop(JobStorage(coordinator).write("webhooks", record))
+    browser.open(url, ADMIN)
+    browser.sees("#problems", "Later runs only cover their own periods")
+    browser.press("Dismiss times")
+    browser.press("Dismiss all")
+    eventually(lambda: not coordinator.jobs.problems(), 30)
 
 
 def test_admin_answers_an_incident_and_dismisses_a_duplicate(

@@ -88,7 +88,7 @@ def test_a_group_shows_each_holder_and_its_candidates(browser: Browser, url: str
     first, second = (admin.acquire("resize", node_id=node, max_leaders=2) for node in ("w0", "w1"))
     assert first is not None
     assert second is not None
-    with first, second, standing(admin, "resize", "w2", weight=3.0):
+    with first, standing(admin, "resize", "w2", weight=3.0):
         browser.open(f"{url}/#/leases", ADMIN)
         browser.press("resize (slot 2 of 2)")
         browser.press("Revoke all of w1")
@@ -96,6 +96,7 @@ def test_a_group_shows_each_holder_and_its_candidates(browser: Browser, url: str
         browser.press("Revoke all")
         assert second.lost.wait(10)
         first.verify()
+    second.release()
 
 
 def test_search_keeps_focus_during_updates_and_opens_free_lock(

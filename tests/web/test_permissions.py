@@ -50,6 +50,17 @@ def test_every_route_needs_a_login_and_every_command_an_admin(site: tuple[Any, l
                 assert client.request(method, route.path, auth=user).status_code == 401, (method, route.path)
 
 
+@pytest.mark.shows("V38")
+def test_only_an_admin_gets_a_return_value(site: tuple[Any, list[Any]], tenure_local: tenure.Coordinator) -> None:
+    client, _ = site
+    tenure.job(tenure_local, "mail")(lambda run: RESULT).run("returns")
+    query = {"name": "mail", "run": "returns"}
+    assert RESULT in client.get("/api/job", params=query, auth=ADMIN).text
+    for path in ("/api/job", "/api/runs"):
+        text = client.get(path, params=query, auth=VIEWER).text
+        assert ("returns" in text, RESULT in text) == (True, False)
+
+
 def test_no_route_shows_arguments_or_results_to_a_viewer(site: tuple[Any, list[Any]]) -> None:
     client, routes = site
     # The stream of events never ends. It only has leases, which the other routes show as well.

@@ -249,6 +249,26 @@ def test_failed_run_of_one_night_is_found_and_cancelled(browser: Browser, site: 
     browser.sees("#news", "Run tuesday:7 is cancelled")
 
 
+@pytest.mark.shows("V38")
+def test_run_is_found_by_any_part_of_its_id(browser: Browser, site: Site) -> None:
+    coordinator, url = site
+    job = tenure.job(coordinator, "report")(lambda run: "report-17.csv")
+    job.submit_many((f"other:{number}",) for number in range(1200))
+    for id in ("2027-01-04:acme", "acme:1"):
+        job.run(id)
+    browser.open(url + "#/runs/report", ADMIN)
+    browser.sees("#run-list", "other:")
+    browser.type("/")
+    browser.type("acme")
+    browser.sees("#run-list", "2027-01-04:acme", "acme:1")
+    browser.screenshots("find-text")
+    browser.run("document.getElementById('run-start').click()")
+    browser.sees("#matches", "1 run found")
+    browser.press("acme:1")
+    browser.sees("#run-result", "report-17.csv")
+
+
+@pytest.mark.shows("V20")
 def test_skipped_time_is_made_up(browser: Browser, site: Site) -> None:
     coordinator, url = site
     past(coordinator, timed("rates", "schedule", 900), 900, 1.8, failed=(5,))
@@ -258,6 +278,16 @@ def test_skipped_time_is_made_up(browser: Browser, site: Site) -> None:
     browser.press("Make up")
     browser.sees("#confirm", "A scheduled time, up to")
     browser.screenshot("make-up")
+    field = browser.driver.find_element("id", "due")
+    suggested = field.get_attribute("value")
+    for typed in ("01/02/2026 14:30Z", "2026-02-30T14:30:00Z", "2026-01-01T14.30Z"):
+        field.clear()
+        field.send_keys(typed)
+        browser.press("Start run")
+        browser.sees("#news", f"must be a time in ISO 8601 format, got '{typed}'; for example")
+        browser.press("Make up")
+        field = browser.driver.find_element("id", "due")
+    assert field.get_attribute("value") == suggested
     browser.press("Start run")
     browser.sees("#news", "Requested the run of rates")
     assert coordinator.jobs.state("rates").requested

@@ -265,6 +265,10 @@ class LeaderLink:
 
     # Searching for the Raft leader.
 
+    @property
+    def _is_at_follower(self) -> bool:
+        return self.connection is not None and not self.leading
+
     def _on_search_timer(self) -> None:
         self._search_timer = None
         if self.connection is not None and not self.leading and self._probed is not self.connection:
@@ -332,9 +336,7 @@ class LeaderLink:
         detail = error.detail if isinstance(error, CoordinationError) else getattr(error, "strerror", None)
         text = detail or str(error) or type(error).__name__
         logger.debug("link.dial_failed address=%s reason=%s", address, text)
-        self._search.failed(
-            address, text, kind, self._env.clock(), at_follower=self.connection is not None and not self.leading
-        )
+        self._search.failed(address, text, kind, self._env.clock(), at_follower=self._is_at_follower)
         self._search_now()
         self._owner.dial_failed()
 
@@ -345,9 +347,7 @@ class LeaderLink:
             return
         if not self._belongs(welcome, now):
             stream.close("another cluster")
-            self._search.failed(
-                address, "it belongs to another cluster", None, now, at_follower=self.connection is not None
-            )
+            self._search.failed(address, "it belongs to another cluster", None, now, at_follower=self._is_at_follower)
             self._search_now()
             return
         leading = welcome.epoch > 0
@@ -355,6 +355,7 @@ class LeaderLink:
             self._search.reached(address, welcome.node_id, welcome.leader, now)
             if self.leading:
                 stream.close("the node is not the leader")
+                self._search.hung_up(now)
                 self._search_now()
                 return
         self._drop("another node is used")

@@ -17,6 +17,8 @@ HEDGE_S: Final = 0.15
 # How long the client waits for a connected follower to announce the new leader before it tries other nodes. After
 # the leader has died, the election ends a little later than one election timeout.
 ANNOUNCEMENT_WAIT_S: Final = 1.5 * ELECTION_TIMEOUT_S
+# A client that is still connected to a silent leader hears no announcement, so it asks the other nodes this often.
+ASK_AGAIN_S: Final = 0.3
 PAUSE_MIN_S: Final = 0.2
 PAUSE_MAX_S: Final = 5.0
 # The maximum backoff is this fraction of the outage's duration so far.
@@ -169,6 +171,10 @@ class LeaderSearch:
         self._node_at[address] = node_id
         self._failures[address] = _Failure("it is not the Raft leader, and knows no reachable one", None)
         self.named("" if leader == node_id else leader, now)
+
+    def hung_up(self, now: float) -> None:
+        """Record that the client has closed its connection to the node that it has just reached."""
+        self._next_at = min(self._next_at, now + ASK_AGAIN_S)
 
     def named(self, leader: str, now: float) -> None:
         """Follow a node's hint that ``leader`` is the node id of the Raft leader.

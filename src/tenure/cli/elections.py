@@ -36,7 +36,8 @@ states:
   stopped      the last participants closed in an orderly way
   dead         the last participants crashed or failed
 
-The state is followed by "hung" while some of the work makes no progress.
+The state is followed by "hung" while some of the work makes no progress, and by the number of
+a supervisor's failing keys. The details give the reason for each key that is failing or waiting.
 
 A crashed leader is listed until its lease expires, and a crashed standby for up to 15 seconds. A
 stopped or dead election stays until you forget it.
@@ -115,7 +116,8 @@ def _table(elections: Sequence[ElectionStatus]) -> str:
 
 
 def _state(election: ElectionStatus) -> str:
-    return f"{election.state}, hung" if election.hang else election.state
+    state = f"{election.state}, hung" if election.hang else election.state
+    return f"{state}, {plural(election.failing_count, 'key')} failing" if election.failing_count else state
 
 
 def _last_success(at: datetime | None) -> str:
@@ -148,14 +150,17 @@ def _details(election: ElectionStatus) -> str:
     places = [f"key {key}, " for key in election.keys] or [
         f"slot {each.slot}, " if is_group else "" for each in election.leaders
     ]
+    marks = {each.key: f" {each.state}: {each.reason}" for each in election.troubled_keys}
+    notes = [marks.pop(key, "") for key in election.keys] or [""] * len(places)
     lines = [
         ("name", election.name),
         ("kind", kind),
         ("state", _state(election)),
         *(
-            ("leader", f"{each.node_id} ({place}token {each.token}, since {moment(each.acquired_at)})")
-            for place, each in zip(places, election.leaders, strict=True)
+            ("leader", f"{each.node_id} ({place}token {each.token}, since {moment(each.acquired_at)}){note}")
+            for place, each, note in zip(places, election.leaders, notes, strict=True)
         ),
+        *(("leader", f"none (key {key}){mark}") for key, mark in marks.items()),
         *(("last leader", message) for message in election.lost_leases),
         ("standbys", ", ".join(election.standbys) or "none"),
         ("strategy", election.strategy),

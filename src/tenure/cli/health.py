@@ -20,7 +20,8 @@ problem says what to do, and names its entry in the documentation's page Trouble
 dashboard, its metrics and the alerts show the same list.
 
 If the backend is unreachable or has no quorum, that is the problem, and elections and jobs are not
-checked. A grace period is shown with its remaining time, and is a problem unless the store is new.
+checked. A store that rejects a small test write is also reported as unreachable. A grace period is
+shown with its remaining time, and is a problem unless the store is new.
 A notice, such as that all replicas run on one machine, is not a problem. For advice on the
 configuration, run the doctor command.
 

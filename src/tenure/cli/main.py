@@ -19,8 +19,9 @@ from tenure._options import Parser
 from tenure._settings import Variables, log_misspellings
 from tenure.cli.action import Action
 from tenure.cli.output import background_stderr, configure_logging
+from tenure.errors import with_hint
 from tenure.runtime import logs
-from tenure.runtime.errors import CoordinationError, Indeterminate, Unavailable, UsageError, with_hint
+from tenure.runtime.errors import CoordinationError, Indeterminate, Unavailable, UsageError
 from tenure.runtime.masking import error_text
 
 EXIT_FAILURE = 1
@@ -193,20 +194,21 @@ def _dispatch(argv: list[str], prog: str, environ: Variables) -> int:
     name, action = _find_action(command, argv, prog)
     if action is None:
         return 0
-    # Everything after the first "--" belongs to the user's command.
+    # Everything after the first "--" belongs to the user's command. For ``jobs``, it is names, ids and arguments.
     rest: list[str] | None = None
     if "--" in argv:
         at = argv.index("--")
         rest = argv[at + 1 :]
         argv = argv[:at]
     parser = make_parser(name, action, prog)
-    args = parser.finish(parser.parse_intermixed_args(argv), environ)
+    found = parser.parse_with_operands(argv, rest or ()) if command == "jobs" else parser.parse_intermixed_args(argv)
+    args = parser.finish(found, environ)
     args.rest = rest
     if command in RAFT_COMMANDS and isinstance(getattr(args, "connect", None), str):
         raise UsageError(
             f"{name} needs the addresses of Raft nodes", f"for a store, try '{prog} doctor' or '{prog} leases'"
         )
-    if rest is not None and command not in TAKES_COMMAND:
+    if rest is not None and command not in ("jobs", *TAKES_COMMAND):
         raise UsageError(f"{name} does not take a command after --", f"see '{prog} {name} --help'")
     # Log in the background for these commands, so that a blocked stderr cannot stall lease renewal or a node.
     configure_logging(

@@ -10,6 +10,7 @@ from tenure._settings import CLIENT, Option, log_level, name_list
 from tenure.cli.output import BackgroundWriter
 from tenure.runtime.address import Address
 from tenure.runtime.errors import UsageError
+from tenure.runtime.unexpanded import variable_text
 from tenure.web.application import app, checked_password
 from tenure.web.server import serve
 
@@ -57,7 +58,7 @@ def declare(parser: Parser) -> None:
 
 
 def _password(args: argparse.Namespace, variable: str) -> str | None:
-    return checked_password(args.environ.get(variable, "").strip(), variable)
+    return checked_password(variable_text(variable, args.environ), variable)
 
 
 def execute(args: argparse.Namespace) -> int:

@@ -39,6 +39,18 @@ TIMEOUT_MAX_S: Final = 24 * 3600.0
 _METADATA_ENCODER: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), allow_nan=False)
 
 
+class DefaultLeaseTime(float):
+    """Tells the default from a ``lease_time=60`` that the caller has chosen, also in a copy of ``ElectionOptions``."""
+
+
+DEFAULT_LEASE_TIME: Final[float] = DefaultLeaseTime(60.0)
+
+
+def is_renewed(lease_time: object, auto_extend: object) -> bool:
+    """A lease is renewed unless its caller has chosen a time for it, or says otherwise."""
+    return isinstance(lease_time, DefaultLeaseTime) if auto_extend is None else flag(auto_extend, "auto_extend")
+
+
 class AcquireSpec(NamedTuple):
     """The validated arguments of ``acquire`` (one name) or ``acquire_all``. Durations are in milliseconds."""
 
@@ -306,11 +318,11 @@ def grant_numbers(
         duration_ms(wait_time, "wait_time", 0, WAIT_MAX_MS),
         max_leaders(leaders),
         minimum,
-        flag(auto_extend, "auto_extend"),
+        is_renewed(lease_time, auto_extend),
     )
 
 
-_HASHABLE: Final = frozenset((int, float, bool, timedelta))
+_HASHABLE: Final = frozenset((int, float, bool, timedelta, type(None), DefaultLeaseTime))
 # Applications tend to pass the same few values repeatedly, so cache the validation. ``typed=True`` caches True and 1
 # separately, because only one of them may be valid.
 _checked_numbers = functools.lru_cache(maxsize=128, typed=True)(grant_numbers)

@@ -171,7 +171,7 @@ class HeldLeases(LoopListener):
                 lease.warned = True
                 lease.warnings += 1
                 logger.warning(
-                    "lease.expiring name=%s token=%d remaining_s=%.3f hint=extend it, or pass auto_extend=True",
+                    "lease.expiring name=%s token=%d remaining_s=%.3f hint=to have it renewed, pass auto_extend=True",
                     lease.shown, lease.token, deadline - now,
                 )  # fmt: skip
             else:

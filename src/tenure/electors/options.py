@@ -35,7 +35,8 @@ class ElectionOptions:
             electors with the same node id still compete with each other.
         min_lease_time: keep the name locked for at least this long after acquiring it, even if the work finishes
             earlier. 0 s to ``lease_time``.
-        auto_extend: renew the lease for as long as the action runs.
+        auto_extend: renew the lease for as long as the action runs. By default, it is renewed unless you pass
+            ``lease_time``.
         on_lost: what to do with a running action if its lease is lost. ``"cancel"`` cancels it, and is the default for
             asyncio and future electors; other electors reject it. ``"signal"`` only sets ``lease.lost``.
         worker_version: your application's version, 1 to 64 bytes of printable text. It is shown by
@@ -53,10 +54,10 @@ class ElectionOptions:
     """
 
     wait_time: float | timedelta = 5.0
-    lease_time: float | timedelta = 60.0
+    lease_time: float | timedelta = arguments.DEFAULT_LEASE_TIME
     node_id: NodeId | None = None
     min_lease_time: float | timedelta = 0.0
-    auto_extend: bool = False
+    auto_extend: bool | None = None
     on_lost: OnLost | None = None
     worker_version: str | None = None
     max_leaders: int = 1
@@ -92,11 +93,14 @@ def acquire_arguments(options: ElectionOptions) -> dict[str, Any]:
         "wait_time": options.wait_time,
         "max_leaders": options.max_leaders,
         "min_lease_time": options.min_lease_time,
-        "auto_extend": options.auto_extend,
+        "auto_extend": arguments.is_renewed(options.lease_time, options.auto_extend),
         "free_early": options.free_early,
         "metadata": None if options.worker_version is None else {WORKER_VERSION: options.worker_version},
     }
 
 
 def _seconds(value: float | timedelta) -> float:
-    return value.total_seconds() if isinstance(value, timedelta) else float(value)
+    if isinstance(value, timedelta):
+        return value.total_seconds()
+    # A conversion would make the default lease time look like one that the caller has chosen.
+    return value if isinstance(value, arguments.DefaultLeaseTime) else float(value)

@@ -66,6 +66,15 @@ def unreachable(promises: Promises, error: CoordinationError, now: float) -> Pro
     return problem("backend", promises.store, "unreachable", moment(now), message)
 
 
+def unwritable(promises: Promises, error: CoordinationError, now: float) -> Problem:
+    cause = error_text(error.detail, None).rstrip(".")
+    message = (
+        f"The store responds but cannot be written by this check: {cause}. "
+        "Check whether it is full, read-only or waiting for a standby, and that this account may write."
+    )
+    return problem("backend", promises.store, "unreachable", moment(now), message)
+
+
 def backend_problems(promises: Promises, facts: BackendFacts) -> list[Problem]:
     """Return the problems of a backend that has responded, most urgent first."""
     found = [*_storage(promises, facts), *_recovering(facts)]

@@ -12,7 +12,7 @@ from typing import Final
 from tenure.core.api.coordinator import AnyCoordinator
 from tenure.core.facts import BackendFacts
 from tenure.core.problems import Problem
-from tenure.health.backend import backend_problems, unreachable
+from tenure.health.backend import backend_problems, unreachable, unwritable
 from tenure.runtime.errors import CoordinationError, UsageError
 
 OUTAGES: Final = ("unreachable", "no_quorum")
@@ -40,17 +40,18 @@ async def find_problems(coordinator: AnyCoordinator, *areas: AreaCheck) -> list[
 async def _check(coordinator: AnyCoordinator, areas: Sequence[AreaCheck]) -> list[Problem]:
     facts = await read_facts(coordinator)
     found = backend_problems(coordinator.promises, facts)
+    requests = coordinator._requests("problems")
+    error = await requests.backend.write_error(requests.timeout_s, requests.wait)
     try:
         for area in () if _has_outage(found) else areas:
             found += await area(coordinator)
     except CoordinationError:
         # A Raft leader takes a moment to notice that it has lost its quorum, so its first answer may be out of date.
-        if facts.group is None:
+        if facts.group is not None:
+            found = backend_problems(coordinator.promises, await read_facts(coordinator))
+        if not (error or _has_outage(found)):
             raise
-        found = backend_problems(coordinator.promises, await read_facts(coordinator))
-        if not _has_outage(found):
-            raise
-    return found
+    return [unwritable(coordinator.promises, error, facts.now), *found] if error else found
 
 
 def _has_outage(found: Sequence[Problem]) -> bool:

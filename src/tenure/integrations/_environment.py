@@ -6,7 +6,7 @@ import inspect
 import os
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from tenure._connect import open_client
 from tenure._coordinator import Coordinator
@@ -18,15 +18,23 @@ from tenure._settings import (
     PREFIX,
     SETTINGS,
     check_one_backend,
+    client_target,
     connect_arguments,
     name_list,
 )
 from tenure.runtime.errors import UsageError
 from tenure.stores import lookup
 
-# The keys are named after the command-line options, as in ``{"CONNECT": "redis://cache", "TIMEOUT": 2}``. A value of
+# The keys are named after the command-line options, as in ``{"CONNECT": "redis://db", "TIMEOUT": 2}``. A value of
 # None counts as unset.
 Settings: TypeAlias = Mapping[str, Any]
+# The settings that select a backend.
+BACKEND_KEYS: Final = ("CONNECT", *GROUP_KEYS, "ADVERTISE", "SINGLE")
+
+
+def only_local() -> Coordinator:
+    """As a value of ``CONNECT``, this is ``"local"`` even if variables select another backend."""
+    return open_client("local")
 
 
 def checked(settings: object) -> dict[str, Any]:
@@ -81,6 +89,8 @@ def _text(value: object) -> str:
 
 def _variables(settings: Settings) -> dict[str, str]:
     given = {PREFIX + key: _text(value) for key, value in checked(settings).items() if not callable(value)}
+    if settings.get("CONNECT") is only_local:
+        given |= {PREFIX + key: "" for key in BACKEND_KEYS} | {CONNECT.variable: "local"}
     return {**os.environ, **given}
 
 
@@ -88,6 +98,13 @@ def _arguments(settings: Settings) -> dict[str, Any]:
     """Return what a variable cannot hold."""
     discover = settings.get("DISCOVER")
     return {"discover": discover} if callable(discover) else {}
+
+
+def group_address(settings: Settings) -> str:
+    """Return the ``Backend.address`` that a client of the embedded Raft group would have."""
+    variables = _variables(settings)
+    nodes = ",".join(sorted(name_list(client_target(variables))))
+    return nodes or DISCOVER.text_in(variables) or "embedded"
 
 
 def join_as_configured(settings: Settings) -> Coordinator:
@@ -107,7 +124,7 @@ def connect_as_configured(settings: Settings, role: str = "client", directory: s
         UsageError: no connection is configured, or a value is invalid.
     """
     target = target_of(settings)
-    if callable(target):
+    if callable(target) and target is not only_local:
         if settings.get("NAMESPACE"):
             raise UsageError(
                 "a namespace cannot be set when a function creates the coordinator",

@@ -12,6 +12,7 @@ from typing import Any, Final
 from tenure.core.api.lease import Lease
 from tenure.core.api.records import Records
 from tenure.core.limits import SCHEDULER_RECORDS
+from tenure.core.values import Record
 from tenure.runtime.errors import CoordinationError
 
 # The timeout for reading or writing one record. It is short because APScheduler's job stores are locked meanwhile.
@@ -63,10 +64,7 @@ class RunClaims:
         found = job.next_run_time
         with self._writing:
             record = self._records.get(key, timeout=TIMEOUT_S)
-            before = None if record is None else record.value
-            unused = self._unused.get(key)
-            if record is not None and unused is not None and record.token == unused.token:
-                before = unused.before
+            before = self._without_unused(key, record)
             if record is not None and before is not None:
                 last, dispatched_at = map(float, before.split())
                 # Each process's in-memory copy of a job can have different run times, because of jitter or because the
@@ -87,6 +85,20 @@ class RunClaims:
                     key, f"{times[-1].timestamp()} {now.timestamp()}".encode(), lease=lease, timeout=TIMEOUT_S
                 )
         return claim
+
+    def last_run(self, store: str, job_id: str) -> tuple[float, float]:
+        """Return when the last run of a job in a memory store was due and dispatched, or zeros if there is none."""
+        key = self._key(store, job_id, shared=False)
+        value = self._without_unused(key, self._records.get(key, timeout=TIMEOUT_S))
+        last, dispatched_at = map(float, (value or b"0 0").split())
+        return last, dispatched_at
+
+    def _without_unused(self, key: str, record: Record | None) -> bytes | None:
+        """Return the value of a record, disregarding a claim that this process has not used."""
+        if record is None:
+            return None
+        unused = self._unused.get(key)
+        return unused.before if unused is not None and record.token == unused.token else record.value
 
     def use(self, claim: DueClaim) -> bool:
         """Mark the claim as used, and return whether its runs may be dispatched.
@@ -135,7 +147,12 @@ class RunClaims:
             self._records.put(key, value, lease=lease, timeout=TIMEOUT_S)
 
     def _key(self, store: str, job_id: str, *, shared: bool) -> str:
-        return (self._shared if shared else self._prefix) + sha256(f"{store}/{job_id}".encode()).hexdigest()[:32]
+        return (self._shared if shared else self._prefix) + digest_of(store, job_id)
+
+
+def digest_of(store: str, job_id: str) -> str:
+    """Return the last part of the key of a job's record."""
+    return sha256(f"{store}/{job_id}".encode()).hexdigest()[:32]
 
 
 def copy_of(job: Any) -> Any:

@@ -1,7 +1,8 @@
 """APScheduler 3 integration: start the same scheduler in many processes, and each job fires in only one of them.
 
 The leader runs APScheduler's normal scheduling loop, but records each run in tenure's backend before dispatching it.
-Otherwise, if a leader died before updating the job store, the next leader would repeat the run.
+Otherwise, if a leader died before updating the job store, the next leader would repeat the run. A standby only
+runs the one-off jobs that it has added to its memory store since its start, which the leader may not have.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent import futures
 from contextlib import suppress
-from datetime import datetime, timezone
+from datetime import datetime, timedelta, timezone
 from functools import cached_property, partial
 from typing import Any, Final, TypeAlias
 
@@ -24,6 +25,7 @@ from tenure.electors.leadership.latch import LeaderLatch
 from tenure.integrations._environment import connect_as_configured
 from tenure.integrations._inside_django import django_settings
 from tenure.integrations._listing import SchedulerEntry, SchedulerListing
+from tenure.integrations._one_off_claims import OneOffClaims
 from tenure.integrations._run_claims import TIMEOUT_S, DueClaim, RunClaims, copy_of
 from tenure.integrations._standby import StandbyCheck
 from tenure.runtime import logs
@@ -38,7 +40,7 @@ with extra("apscheduler"):
     from apscheduler.jobstores.memory import MemoryJobStore
     from apscheduler.schedulers.asyncio import AsyncIOScheduler as _AsyncIOScheduler
     from apscheduler.schedulers.background import BackgroundScheduler as _BackgroundScheduler
-    from apscheduler.schedulers.base import STATE_PAUSED, STATE_RUNNING, BaseScheduler
+    from apscheduler.schedulers.base import STATE_PAUSED, STATE_RUNNING, STATE_STOPPED, BaseScheduler
     from apscheduler.schedulers.blocking import BlockingScheduler as _BlockingScheduler
     from apscheduler.triggers.date import DateTrigger
 
@@ -55,14 +57,16 @@ FAILOVER_S: Final = 60.0
 POLL_S: Final = 0.02
 # How often the leader deletes old claim records, and the minimum age of the records that it deletes.
 SWEEP_S: Final = 600.0
+# A standby leaves a one-off job to the leader for this long. The leader of an earlier release ignores its claim.
+HEAD_START_S: Final = 0.5
 
-# Claims the due runs of a job, given the job, its store's alias, the current time and the lease. It returns None if the
-# job has to wait for the next round.
-Claimer: TypeAlias = Callable[[Any, str, datetime, Lease], DueClaim | None]
+# Claims the due runs of a job, given the job, its store's alias, the current time and the lease, which is None on a
+# standby. It returns None if the job has to wait for the next round.
+Claimer: TypeAlias = Callable[[Any, str, datetime, Lease | None], DueClaim | None]
 
 
 class _LeaderMixin(BaseScheduler):
-    """Makes an APScheduler scheduler dispatch jobs only while its process is the leader.
+    """Makes a scheduler dispatch jobs only while its process is the leader, except for one-off jobs in memory.
 
     Args:
         coordinator: from ``tenure.join``, ``tenure.connect`` or ``tenure.local``. Close it after the scheduler. By
@@ -93,6 +97,7 @@ class _LeaderMixin(BaseScheduler):
         self._lease_time = lease_time
         self._refresh = refresh
         self._claims = RunClaims(coordinator.records, leader_name)
+        self._one_off_claims = OneOffClaims(coordinator.records, leader_name, self._claims)
         self._listing = SchedulerListing(
             coordinator, "apscheduler", leader_name, self._entries, default_name=leader_name == NAME
         )
@@ -110,9 +115,12 @@ class _LeaderMixin(BaseScheduler):
         self._stepped_down = self._error_logged_at = self._swept = -math.inf
         # When each job in a memory store was added or changed, by store alias and job id.
         self._added: dict[tuple[str, str], float] = {}
+        # Those that are one-off jobs. A standby leaves one to the leader unless its ``_added`` is later than the value.
+        self._one_offs: dict[tuple[str, str], float] = {}
         super().__init__(*args, **kwargs)
         self.add_listener(self._note_run, events.EVENT_JOB_EXECUTED | events.EVENT_JOB_ERROR)
         self.add_listener(self._note_removal, events.EVENT_JOB_REMOVED)
+        self.add_listener(self._note_removal_of_all, events.EVENT_ALL_JOBS_REMOVED)
         self.add_listener(self._note_change, events.EVENT_JOB_ADDED | events.EVENT_JOB_MODIFIED)
         self.add_listener(self._note_state, events.EVENT_SCHEDULER_STARTED | events.EVENT_SCHEDULER_SHUTDOWN)
         self.add_listener(self._note_state, events.EVENT_SCHEDULER_PAUSED | events.EVENT_SCHEDULER_RESUMED)
@@ -146,8 +154,20 @@ class _LeaderMixin(BaseScheduler):
         return isinstance(self._jobstores.get(alias), MemoryJobStore)
 
     def _note_change(self, event: Any) -> None:
-        if self._in_memory(event.jobstore):
-            self._added[event.jobstore, event.job_id] = _now()
+        if not self._in_memory(event.jobstore):
+            return
+        key = (event.jobstore, event.job_id)
+        self._added[key] = now = _now()
+        job = self._jobstores[event.jobstore].lookup_job(event.job_id)
+        if job is None or not (isinstance(job.trigger, DateTrigger) or key in self._one_offs):
+            return
+        if self.state == STATE_STOPPED:
+            # Every process adds such a job, each with its own time.
+            self._one_offs[key] = math.inf
+            return
+        if event.code == events.EVENT_JOB_ADDED or key not in self._one_offs:
+            self._one_offs[key] = -math.inf
+        self._one_off_claims.note_change(*key, now, job.next_run_time)
 
     def _note_run(self, event: Any) -> None:
         name = _listing_name(event.jobstore, event.job_id)
@@ -155,6 +175,18 @@ class _LeaderMixin(BaseScheduler):
 
     def _note_removal(self, event: Any) -> None:
         self._periodic.discard(_listing_name(event.jobstore, event.job_id))
+        self._drop((event.jobstore, event.job_id))
+
+    def _note_removal_of_all(self, event: Any) -> None:
+        for key in self._added.copy():
+            if event.alias in (None, key[0]):
+                self._drop(key)
+
+    def _drop(self, key: tuple[str, str]) -> None:
+        self._added.pop(key, None)
+        if self._one_offs.pop(key, None) is not None:
+            self._one_off_claims.note_change(*key, _now(), None)
+            self._one_off_claims.announce()
 
     def _entries(self, listed: list[str]) -> Iterator[SchedulerEntry]:
         for name in {*listed, *self._periodic.copy()}:
@@ -230,6 +262,7 @@ class _LeaderMixin(BaseScheduler):
     def _leave_and_wait(self) -> None:
         """Leave the election, and wait until the lease is released unless jobs are still running."""
         self._leave()
+        self._one_off_claims.undo_unused()
         if self._closing is not None and not self._busy():
             self._closing.close()
 
@@ -246,15 +279,53 @@ class _LeaderMixin(BaseScheduler):
 
     def _finish(self, lease: Lease) -> None:
         """Keep the lease until running jobs have finished, because ``max_instances`` is only enforced per process."""
+        self._one_off_claims.undo_unused()
         self._claims.undo_unused(lease)
         while self._busy() and not lease.lost.wait(POLL_S):
             pass
         self._listing.finish(lease)
 
-    def _claim(self, job: Any, alias: str, now: datetime, lease: Lease) -> DueClaim:
+    def _standby_turn(self, job: Any, alias: str) -> float:
+        """Return when a standby may run a job of a memory store, or infinity if only the leader does."""
+        if not isinstance(job.trigger, DateTrigger) or job.next_run_time is None:
+            return math.inf
+        due: float = job.next_run_time.timestamp()
+        is_left = self._added.get((alias, job.id), math.inf) <= self._one_offs.get((alias, job.id), -math.inf)
+        return math.inf if is_left else due + HEAD_START_S
+
+    def _next_standby_turn(self) -> float:
+        """Return the earliest turn, or infinity if there is none before the next poll."""
+        # ``get_next_run_time`` cannot tell, because on a standby the leader's jobs are overdue.
+        until = datetime.now(timezone.utc) + timedelta(seconds=self._refresh)
+        with self._jobstores_lock:
+            stores = self._stores_for(None).items()
+            turns = (self._standby_turn(job, alias) for alias, store in stores for job in store.get_due_jobs(until))
+            try:
+                return min(turns, default=math.inf)
+            except Exception:
+                # A round reports the broken store, and serves the others.
+                return -math.inf
+
+    def _stores_for(self, lease: Lease | None) -> dict[str, Any]:
+        """Return the job stores from which this process may run jobs, by alias."""
+        stores = self._jobstores.copy()
+        return {alias: store for alias, store in stores.items() if lease is not None or self._in_memory(alias)}
+
+    def _claim(self, job: Any, alias: str, now: datetime, lease: Lease | None) -> DueClaim | None:
+        if lease is None and self._standby_turn(job, alias) > now.timestamp():
+            return None
         added = self._added.get((alias, job.id), math.inf) if self._in_memory(alias) else None
+        if added is not None and isinstance(job.trigger, DateTrigger):
+            claim = self._one_off_claims.claim(job, alias, now, lease, added)
+            if claim is None:
+                self._one_offs[alias, job.id] = added
+            return claim
+        assert lease is not None
         paused = self._is_listed(job, alias) and self._listing.paused(_listing_name(alias, job.id))
         return self._claims.claim(job, alias, now, lease, added, paused=paused)
+
+    def _use(self, claim: DueClaim) -> bool:
+        return self._claims.use(claim) or self._one_off_claims.use(claim)
 
     def _forget(self, claim: DueClaim, lease: Lease) -> None:
         self._claims.forget(claim, lease)
@@ -264,12 +335,34 @@ class _LeaderMixin(BaseScheduler):
         return self._round(self._join_election(), self._claim)
 
     def _round(self, lease: Lease | None, claim: Claimer) -> float | None:
-        """Run one round of APScheduler's scheduling loop if elected. Return the seconds until the next round."""
+        """Run one round of APScheduler's scheduling loop. Return the seconds until the next round."""
+        if self.state == STATE_RUNNING:
+            self._one_off_claims.announce()
         if lease is None:
-            return self._refresh if self.state == STATE_RUNNING or self._latch is not None else None
+            return self._standby_round(claim)
         self._listing.lead(lease)
         began = _now()
         view = _Round(self, lease, claim)
+        wait = self._dispatch_due_jobs(view)
+        if view.postponed is None and view.failure is None:
+            self._on_time_since = began
+            self._sweep(began, lease)
+        if view.failure is not None and self._step_down_after_failure(began):
+            return 0.0
+        return self._refresh if wait is None or view.postponed is not None else min(wait, self._refresh)
+
+    def _standby_round(self, claim: Claimer) -> float | None:
+        if self.state != STATE_RUNNING or self._latch is None:
+            return self._refresh if self.state == STATE_RUNNING or self._latch is not None else None
+        if self._next_standby_turn() <= _now():
+            view = _Round(self, None, claim)
+            self._dispatch_due_jobs(view)
+            if view.postponed is not None or view.failure is not None:
+                return self._refresh
+        return min(max(self._next_standby_turn() - _now(), POLL_S), self._refresh)
+
+    def _dispatch_due_jobs(self, view: _Round) -> float | None:
+        """Run APScheduler's own round on ``view``, and log what went wrong. Return the wait that it asks for."""
         wait: float | None = None
         try:
             self._in_round = True
@@ -280,17 +373,12 @@ class _LeaderMixin(BaseScheduler):
             self._in_round = False
         if view.postponed is not None:
             logger.warning("apscheduler.postponed name=%s reason=%s", self._leader_name, view.postponed)
-        elif view.failure is None:
-            self._on_time_since = began
-            self._sweep(began, lease)
-        if view.failure is not None and self._step_down_after_failure(view.failure, began):
-            return 0.0
-        return self._refresh if wait is None or view.postponed is not None else min(wait, self._refresh)
+        if view.failure is not None and abs(_now() - self._error_logged_at) > self.jobstore_retry_interval:
+            self._error_logged_at = _now()
+            logger.error("apscheduler.failed name=%s", self._leader_name, exc_info=view.failure)
+        return wait
 
-    def _step_down_after_failure(self, failure: Exception, now: float) -> bool:
-        if abs(now - self._error_logged_at) > self.jobstore_retry_interval:
-            self._error_logged_at = now
-            logger.error("apscheduler.failed name=%s", self._leader_name, exc_info=failure)
+    def _step_down_after_failure(self, now: float) -> bool:
         # Do not step down while jobs are running, because they keep the lease anyway. Also limit how often this
         # happens, so that the lease does not bounce between processes that all have the same fault.
         if self._busy() or abs(now - self._stepped_down) <= self.jobstore_retry_interval:
@@ -305,7 +393,11 @@ class _LeaderMixin(BaseScheduler):
         if abs(now - self._swept) > SWEEP_S and self._lease() is lease:
             self._swept = now
             with suppress(RuntimeError):
-                DaemonThread("tenure-sweep", self._claims.sweep, now - SWEEP_S, lease).start()
+                DaemonThread("tenure-sweep", self._delete_old_claims, now, lease).start()
+
+    def _delete_old_claims(self, now: float, lease: Lease) -> None:
+        self._claims.sweep(now - SWEEP_S, lease)
+        self._one_off_claims.sweep(now)
 
 
 class _View:
@@ -327,7 +419,7 @@ class _Round(_View):
     this process.
     """
 
-    def __init__(self, scheduler: _LeaderMixin, lease: Lease, claim: Claimer) -> None:
+    def __init__(self, scheduler: _LeaderMixin, lease: Lease | None, claim: Claimer) -> None:
         super().__init__(scheduler)
         self._scheduler = scheduler
         self._held = lease
@@ -341,8 +433,13 @@ class _Round(_View):
     def _jobstores(self) -> dict[str, _View]:
         return {
             alias: _View(store, get_due_jobs=partial(self._due, alias, store), update_job=partial(self._update, store))
-            for alias, store in self._scheduler._jobstores.items()
+            for alias, store in self._scheduler._stores_for(self._held).items()
         }
+
+    def remove_job(self, job_id: str, alias: str) -> None:
+        """Remove a job that has no runs left. That is not a change to announce."""
+        self._scheduler._one_offs.pop((alias, job_id), None)
+        self._scheduler.remove_job(job_id, alias)
 
     def _lookup_executor(self, alias: str) -> _View:
         executor = self._scheduler._lookup_executor(alias)
@@ -369,17 +466,17 @@ class _Round(_View):
             if claim is None or claim.found != job.next_run_time:
                 continue
             if claim.times:
-                if not scheduler._claims.use(claim):
+                if not scheduler._use(claim):
                     continue
                 yield _View(job, _get_run_times=partial(_times_of, claim))
             elif claim.first is None:
-                scheduler.remove_job(job.id, alias)
+                self.remove_job(job.id, alias)
             else:
                 job._modify(next_run_time=claim.first)
                 store.update_job(job)
             # If the run time did not advance, the job was removed, so delete its record. Keep the record of an
             # in-memory job, because other processes still have their copies.
-            if job.next_run_time == claim.found and not scheduler._in_memory(alias):
+            if job.next_run_time == claim.found and self._held is not None and not scheduler._in_memory(alias):
                 scheduler._forget(claim, self._held)
 
     def _update(self, store: Any, due: _View) -> None:
@@ -488,21 +585,19 @@ class AsyncIOScheduler(_LeaderMixin, _AsyncIOScheduler):
         self._standby.poll(self._latch)
         lease = self._join_election()
         now = datetime.now(self.timezone)
-        claims: dict[tuple[str, str], DueClaim] = {}
+        claims: dict[tuple[str, str], DueClaim | None] = {}
         errors: list[Exception] = []
-        for alias, store in self._jobstores.copy().items():
+        for alias, store in self._stores_for(lease).items():
             try:
                 with self._jobstores_lock:
-                    jobs = (
-                        [copy_of(job) for job in store.get_due_jobs(now)] if lease is not None and self.running else []
-                    )
+                    jobs = [copy_of(job) for job in store.get_due_jobs(now)] if self.running else []
                 for job in jobs:
-                    if lease is not None and self._lease() is lease:
+                    if self.state == STATE_RUNNING and self._lease() is lease:
                         claims[alias, job.id] = self._claim(job, alias, now, lease)
             except Exception as error:
                 errors.append(error)
 
-        def prepared(job: Any, alias: str, now: datetime, lease: Lease) -> DueClaim | None:
+        def prepared(job: Any, alias: str, now: datetime, lease: Lease | None) -> DueClaim | None:
             if errors and (alias, job.id) not in claims:
                 raise errors[0]
             return claims.get((alias, job.id))

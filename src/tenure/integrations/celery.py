@@ -50,9 +50,10 @@ class Scheduler(beat.Scheduler):
     """A Celery beat scheduler that only sends tasks while it is the leader.
 
     Records in tenure's backend replace beat's schedule file, so a new leader knows what was already sent. Each record
-    is written with the lease's fencing token before the task is sent, which means that a task is sent at most once per
-    scheduled time. If the leader dies between writing the record and sending the task, that task is skipped. A beat
-    that cannot reach the broker does not become the leader.
+    is written with the lease's fencing token before the task is sent, so only one beat sends a task for each
+    scheduled time. Celery itself repeats a send that loses its connection, unless ``task_publish_retry`` is off. If the
+    leader dies between writing the record and sending the task, that task is skipped. A beat that cannot reach the
+    broker does not become the leader.
 
     The scheduler connects using Django's ``TENURE`` setting if there is one, or else ``TENURE_CONNECT``. It also reads
     these Celery settings:
@@ -247,7 +248,7 @@ class Scheduler(beat.Scheduler):
         try:
             result = self._send(*args, **kwargs)
         except beat.SchedulingError as error:
-            # The task is not resent, because it may have reached the broker. Step down, so that a beat with a working
+            # Celery has given up, and the task may have reached the broker. Step down, so that a beat with a working
             # connection can send the next one.
             self._step_down(error)
             raise

@@ -24,7 +24,7 @@ class Tenure(ThreadedApplication):
     """Runs a Flask application's background work, which you declare with decorators such as ``job``.
 
     Your functions run inside an application context, in every process that calls ``start`` and in ``flask tenure
-    work``. Configure the connection with ``app.config["TENURE"]``, such as ``{"CONNECT": "redis://cache"}``, or with
+    work``. Configure the connection with ``app.config["TENURE"]``, such as ``{"CONNECT": "redis://db"}``, or with
     the ``TENURE_CONNECT`` environment variable.
 
     Args:

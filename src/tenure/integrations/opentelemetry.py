@@ -8,7 +8,7 @@ from weakref import WeakKeyDictionary
 
 from tenure.observe.jobs import JobCall, JobCallResult, JobObserver
 from tenure.observe.listeners import ElectionEvent, ElectionListener
-from tenure.observe.metrics import COUNTERS, HISTOGRAMS, LabelPolicy, Metrics, Names
+from tenure.observe.metrics import BUCKETS, COUNTERS, HISTOGRAMS, LabelPolicy, Metrics, Names
 from tenure.runtime.extras import extra
 
 with extra("opentelemetry"):
@@ -122,7 +122,9 @@ class OpenTelemetryMetrics(Metrics):
             for metric, (_, description) in COUNTERS.items()
         }
         self._histograms = {
-            metric: meter.create_histogram(f"tenure.{metric}", unit="s", description=description)
+            metric: meter.create_histogram(
+                f"tenure.{metric}", unit="s", description=description, explicit_bucket_boundaries_advisory=BUCKETS
+            )
             for metric, (_, description) in HISTOGRAMS.items()
         }
 

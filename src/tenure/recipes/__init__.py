@@ -1,23 +1,5 @@
-"""Ready-made patterns built on leases: concurrency and rate limits, one-time migrations, and per-key workers."""
+"""The results of a migration. ``tenure`` itself exports the recipes, such as ``Limit`` and ``MigrationGate``."""
 
-from tenure.electors.results import Skipped
-from tenure.recipes.limit import Limit
-from tenure.recipes.migration import (
-    AlreadyApplied,
-    Failed,
-    Migrated,
-    MigrationGate,
-    MigrationOutcome,
-)
-from tenure.recipes.supervisor import Supervisor
+from tenure.recipes.migration import AlreadyApplied, Failed, Migrated, MigrationOutcome
 
-__all__ = [
-    "AlreadyApplied",
-    "Failed",
-    "Limit",
-    "Migrated",
-    "MigrationGate",
-    "MigrationOutcome",
-    "Skipped",
-    "Supervisor",
-]
+__all__ = ["AlreadyApplied", "Failed", "Migrated", "MigrationOutcome"]

@@ -89,7 +89,7 @@ class Limit(_LimitBase, Lock):
 
     >>> import tenure
     >>> with tenure.local() as coordinator:
-    ...     limit = tenure.recipes.Limit(coordinator, "api/stripe", 5)
+    ...     limit = tenure.Limit(coordinator, "api/stripe", 5)
     ...     with limit:
     ...         print("one of five")
     one of five

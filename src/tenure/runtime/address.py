@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
+import re
 from dataclasses import dataclass
 
 from tenure.runtime.errors import UsageError
@@ -10,6 +11,8 @@ from tenure.runtime.errors import UsageError
 REDIS_SOCKET_HINT = "tenure cannot reach Redis through a Unix socket, so for Redis use redis://HOST:PORT/DB"
 _FORMAT_HINT = "write it as host:port, [v6-address]:port or unix:/path"
 UNIX_PATH_MAX_BYTES = 107
+# The resolver also accepts short forms, such as 127.1.
+_IPV4_LOOPBACK = re.compile(r"127(\.(25[0-5]|2[0-4][0-9]|1?[0-9]{1,2})){1,3}")
 
 
 def _is_text(value: str) -> bool:
@@ -77,7 +80,7 @@ class Address:
     @property
     def is_loopback(self) -> bool:
         """Whether this is a Unix socket or a loopback address. Host names are not resolved."""
-        return self.is_unix or self.host in ("localhost", "::1") or self.host.startswith("127.")
+        return self.is_unix or self.host in ("localhost", "::1") or bool(_IPV4_LOOPBACK.fullmatch(self.host))
 
     def __str__(self) -> str:
         if self.path:

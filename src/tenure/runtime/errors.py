@@ -1,147 +1,30 @@
-"""The exceptions that tenure raises, and helpers that build the common ones."""
+"""The errors of leases, records and backends, and helpers that build the common ones.
+
+The classes are defined in ``tenure.errors``. Stored runs name them by this module, so it must keep all of them.
+"""
 
 from __future__ import annotations
 
-from enum import Enum
-from typing import Final, Literal
+from typing import Final
 
-Applied = Literal["no", "unknown"]
+from tenure.errors import AuthenticationError as AuthenticationError
+from tenure.errors import CoordinationError as CoordinationError
+from tenure.errors import FencedError as FencedError
+from tenure.errors import Indeterminate as Indeterminate
+from tenure.errors import LeaseLostError as LeaseLostError
+from tenure.errors import LockTimeout as LockTimeout
+from tenure.errors import LossReason as LossReason
+from tenure.errors import NotLeaderError as NotLeaderError
+from tenure.errors import ProtocolError as ProtocolError
+from tenure.errors import Unavailable as Unavailable
+from tenure.errors import UsageError as UsageError
+from tenure.errors import VersionConflictError as VersionConflictError
 
 # After a rollback, data that this release cannot read is the live data of a later one. So no hint advises deleting it.
 OTHER_RELEASE_HINT: Final = "keep this data, and run the release of tenure that wrote it, or a later one"
 
-
-class LossReason(str, Enum):
-    """The reason why a lease ended.
-
-    Members compare equal to their string values: ``LossReason.REVOKED == "revoked"``.
-
-    Attributes:
-        EXPIRED: the lease expired because it was not renewed.
-        UNREACHABLE: the lease expired because renewals could not reach the backend.
-        PAUSED: the lease expired while this process was paused, for example by a suspended machine, a debugger, or code
-            that held the GIL.
-        SESSION_ENDED: the session that renews the lease expired on the backend before the next renewal arrived.
-        NOT_HELD: the backend no longer has this lease.
-        REVOKED: an operator revoked the lease.
-        CLOSING: this process is closing the coordinator.
-        CLUSTER_CHANGED: the Raft nodes now belong to a different cluster, for example after a restore.
-        PROCESS_FORKED: this process is a forked child, and the lease belongs to its parent.
-        RELEASED: you released the lease. This reason only appears on ``LeaseLostError``.
-    """
-
-    EXPIRED = "expired"
-    UNREACHABLE = "unreachable"
-    PAUSED = "paused"
-    SESSION_ENDED = "session_ended"
-    NOT_HELD = "not_held"
-    REVOKED = "revoked"
-    CLOSING = "closing"
-    CLUSTER_CHANGED = "cluster_changed"
-    PROCESS_FORKED = "process_forked"
-    RELEASED = "released"
-
-    def __str__(self) -> str:
-        return str(self.value)
-
-
-def with_hint(detail: str, hint: str) -> str:
-    """Join an error's detail and hint, adding a semicolon unless the detail already ends with punctuation."""
-    if not hint:
-        return detail
-    return f"{detail} {hint}" if detail.endswith((".", "?", "!")) else f"{detail}; {hint}"
-
-
-class CoordinationError(Exception):
-    """Base class of all exceptions that tenure raises.
-
-    Attributes:
-        detail: a description of what went wrong.
-        hint: advice on how to fix it.
-        applied: ``"no"`` if the operation definitely had no effect, or ``"unknown"`` if it may have taken effect.
-        retryable: whether retrying the same call later may succeed.
-    """
-
-    applied: Applied = "no"
-    retryable: bool = False
-    # True if the backend itself returned this error, which shows that the backend is reachable.
-    answered: bool = False
-
-    def __init__(
-        self, detail: str, hint: str = "", *, applied: Applied | None = None, retryable: bool | None = None
-    ) -> None:
-        self.detail = detail
-        self.hint = hint
-        if applied is not None:
-            self.applied = applied
-        if retryable is not None:
-            self.retryable = retryable
-        super().__init__(with_hint(detail, hint))
-
-    def __reduce__(self) -> tuple[object, ...]:
-        return (type(self), (self.detail, self.hint), self.__dict__)
-
-
-class UsageError(CoordinationError, ValueError):
-    """The API was used incorrectly, for example with an invalid name, duration or address. Nothing was changed."""
-
-
-class LeaseLostError(CoordinationError):
-    """The lease has ended, and another process may have acquired it since.
-
-    Attributes:
-        reason: why the lease ended, or None if that is unknown.
-    """
-
-    def __init__(self, detail: str, hint: str = "", *, reason: LossReason | None = None) -> None:
-        super().__init__(detail, hint)
-        self.reason = reason
-
-
-class NotLeaderError(CoordinationError):
-    """The calling code requires a lease that it does not hold."""
-
-
-class LockTimeout(NotLeaderError, TimeoutError):
-    """A ``Lock`` or ``Limit`` did not become free within its ``wait_time``. The block did not run."""
-
-    retryable = True
-
-
-class FencedError(CoordinationError):
-    """A write was rejected because it did not carry the fencing token of the current lease holder."""
-
-    # True if the record is bound to a different lease name than the one that the writer holds.
-    _bound_to_other_name = False
-
-
-class VersionConflictError(CoordinationError):
-    """A write was rejected because the record did not have the expected version. Read it again before you retry."""
-
-
-class Unavailable(CoordinationError):
-    """The backend was unreachable or could not serve the request in time. The operation definitely had no effect."""
-
-    retryable = True
-
-
-class Indeterminate(CoordinationError):
-    """The operation may or may not have taken effect, because no response arrived before the timeout."""
-
-    applied: Applied = "unknown"
-    retryable = True
-
-
 # The errors after which a client does not know who holds a lease.
 OUTAGE: Final = (Unavailable, Indeterminate)
-
-
-class ProtocolError(CoordinationError):
-    """The server or peer does not speak tenure's protocol, or uses an incompatible version of it."""
-
-
-class AuthenticationError(CoordinationError):
-    """Authentication failed: the credentials were rejected, or the peer's identity could not be verified."""
 
 
 def closed_error(about: str) -> UsageError:

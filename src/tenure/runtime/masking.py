@@ -13,19 +13,62 @@ MASKED_MAX_CHARACTERS: Final = 20_000
 _AFTER_USER: Final = re.compile(r"(://[^\s:/[]*:)(\S+)")
 _PORT: Final = re.compile(r"\d+(?:\W|$)")
 _PARAMETER: Final = re.compile(
-    r"""((?:password|passwd|pwd|secret|token|key) (?: = | ['"]:\ ?(?=['"]) )  # A keyword, or a key of a dictionary.
+    r"""((?:password|passwd|pwd|secret|token|key) (?: = | ['"]:\ ?(?=b?['"]) )  # A keyword, or a key of a dictionary.
+    | [?&;]sig= | [?&;_-]signature= (?!(?:True|False|None)\b)  # A signed URL.
     | bearer\ (?=\S{16}) )  # An Authorization header. A shorter word is probably part of a sentence.
     (?: b?\\?(['"]) .*? (?: (?<!\\)\2 | $ ) | [^\s&;'"]+ )""",
     re.IGNORECASE | re.MULTILINE | re.VERBOSE,
 )
 
+# The ends of the names of headers. The value of the first kind has several words, such as a scheme and its credentials.
+_LINE_HEADER: Final = r"(?:(?<![a-z])|(?<=\\n))(?:authorization|cookie)"
+_WORD_HEADER: Final = r"""(?: (?:api|secret|access)_?key | (?<!idempotency)(?<!object) -key
+    | (?<!invalid) [-_] (?:auth|token|secret|password|signature) )"""
+_HEADER_NAME: Final = f"(?:{_LINE_HEADER}|{_WORD_HEADER})"
+_SCHEME: Final = r"(?:basic|bearer|digest|token)\ "
+_WORD: Final = r"[a-z]{1,15} [,.]? (?:\ |$)"
+# A diagnosis such as "Card authorization: declined". If the name is written like a header, it takes three words.
+_SENTENCE: Final = rf"""(?-i: (?<=\ ) [a-z]+:\ (?!{_SCHEME}) {_WORD} (?:{_WORD}|$)
+    | [A-Za-z]+:\ (?!(?i:{_SCHEME})) [A-Z]? (?:{_WORD}){{3}} )"""
+_HEADER: Final = re.compile(
+    rf"""(?: ( {_HEADER_NAME} \\?['"] :\ ?\[?  # A key of a dictionary.
+        | \( b?['"] [\w-]{{0,64}} {_HEADER_NAME} ['"] ,\ ?  # A pair.
+        | {_HEADER_NAME} [:=]\ ? ) b?\\?(['"]) .*? (?: (?<!\\)\2 | $ )
+    | ( (?={_LINE_HEADER}:) (?!{_SENTENCE}) [a-z]+ :\ ? ) [^\r\n\\']+  # The line may be part of a repr.
+    | ( (?<![?&]) (?={_LINE_HEADER}=) cookie= ) (?=[^\s=;]{{1,64}}[=;]) [^\r\n]+  # Cookies have no certain end.
+    | ( (?<=[?&]) cookie= ) (?: [^\s&;]+ ;\ ? )+ [^\s&]+  # In a URL, they end at the next parameter.
+    | ( {_LINE_HEADER} = ) (?!None\b) (?:{_SCHEME})? [^\s\\'",&)]+  # A variable, or a parameter of a URL.
+    | ( {_WORD_HEADER} :\ ? ) (?!\*\*\*@) (?:{_SCHEME})? [^\s\\'"]+  # Keep the host of a URL with such a user.
+    | (?-i: ( Basic\ ) (?![A-Z]?[a-z]+\d*\b) ) [a-z0-9+/]{{8,}}=* )  # A header's value alone, unless it is a word.
+    """,
+    re.IGNORECASE | re.MULTILINE | re.VERBOSE,
+)
+
 
 def error_text(text: str, limit: int | None = ERROR_MAX_CHARACTERS) -> str:
-    """Mask the passwords in URLs and in parameters such as ``password=``, and truncate to ``limit`` characters."""
-    masked = _PARAMETER.sub(r"\1***", _AFTER_USER.sub(_without_password, text[:MASKED_MAX_CHARACTERS]))
+    """Mask the passwords in URLs, headers and parameters such as ``password=``, and keep ``limit`` characters."""
+    masked = _without_values(_AFTER_USER.sub(_without_password, text[:MASKED_MAX_CHARACTERS]))
     if len(text) > MASKED_MAX_CHARACTERS:
         masked += f" [and {len(text) - MASKED_MAX_CHARACTERS} more characters]"
     return masked[:limit].encode(errors="replace").decode()
+
+
+def _without_values(text: str) -> str:
+    """Mask the values of parameters and headers. Both patterns search the same text, so neither hides a keyword."""
+    values = sorted(_value_span(found) for pattern in (_PARAMETER, _HEADER) for found in pattern.finditer(text))
+    kept: list[str] = []
+    masked_to = 0
+    for start, end in values:
+        if start > masked_to:
+            kept.append(text[masked_to:start])
+        masked_to = max(masked_to, end)
+    return "***".join([*kept, text[masked_to:]])
+
+
+def _value_span(found: re.Match[str]) -> tuple[int, int]:
+    """Return the span of what follows the name, which is the first group that has matched."""
+    name = next(filter(None, found.groups()))
+    return found.start() + len(name), found.end()
 
 
 def _without_password(found: re.Match[str]) -> str:

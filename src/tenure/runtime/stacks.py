@@ -1,11 +1,22 @@
-"""Reads where a thread or task is, to tell the user where their code hangs. No decision depends on the result."""
+"""Identifies threads and tasks, and reads their stacks to tell the user where their code hangs."""
 
 from __future__ import annotations
 
 import asyncio
 import sys
+import threading
+import weakref
 from types import FrameType
 from typing import Any
+
+
+def current_task_or_thread() -> weakref.ref[asyncio.Task[Any]] | int:
+    try:
+        task = asyncio.current_task()
+    except RuntimeError:
+        task = None
+    # A strong reference would keep a failed task's traceback, and with it a lock that was never exited.
+    return threading.get_ident() if task is None else weakref.ref(task)
 
 
 def stack_of_thread(thread: int) -> list[FrameType]:

@@ -7,14 +7,15 @@ from collections.abc import Mapping
 from typing import Final
 
 from tenure.runtime.errors import UsageError
+from tenure.runtime.unexpanded import variable_text
 
-_ON: Final = ("1", "true", "yes", "on")
-_OFF: Final = ("0", "false", "no", "off")
+_ON: Final = ("1", "true", "yes", "on", "t")
+_OFF: Final = ("0", "false", "no", "off", "f")
 
 
 def switch_is_on(variable: str, *, default: bool = False, environ: Mapping[str, str] = os.environ) -> bool:
     """Read a boolean environment variable. An empty value counts as unset, and an invalid one raises UsageError."""
-    text = environ.get(variable, "").strip()
+    text = variable_text(variable, environ)
     if not text:
         return default
     if text.lower() not in _ON + _OFF:

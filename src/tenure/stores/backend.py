@@ -6,6 +6,7 @@ Each operation is a generator from the ``rules`` package, and is run by a ``Task
 from __future__ import annotations
 
 import functools
+import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any, Final, TypeVar
@@ -38,12 +39,14 @@ from tenure.core.values import (
     Record,
 )
 from tenure.runtime.call_loop import Call
-from tenure.runtime.env import LoopEnv, default_node_id
+from tenure.runtime.env import LoopEnv, boot_id, default_node_id
+from tenure.runtime.errors import CoordinationError, Indeterminate, Unavailable
 from tenure.runtime.io_thread import IoThread
 from tenure.stores.holding import DefaultTimeout, Holding
 from tenure.stores.lookup import Target
 from tenure.stores.monitor import Monitor
-from tenure.stores.rules.documents import ROOT, Documents
+from tenure.stores.rules.bodies import Body, NameBody
+from tenure.stores.rules.documents import ROOT, Documents, Draft
 from tenure.stores.rules.grace import Grace
 from tenure.stores.rules.leases import LeaseRules
 from tenure.stores.rules.records import read_record
@@ -61,6 +64,10 @@ FIRST_SWEEP_S: Final = 5.0
 LEAVE_LISTS_S: Final = 1.0
 # The client that a write has woken may be frozen. If the record is still free after this long, another one is woken.
 WAKE_AGAIN_S: Final = 0.5
+# A woken worker keeps looking at the outbox, so it also finds the rows that are inserted during this pause.
+OUTBOX_WAKE_PAUSE_S: Final = 0.025
+# The document that the health check writes, because a store that is full or read-only still answers reads.
+PROBE: Final = "checked"
 
 T = TypeVar("T")
 
@@ -78,7 +85,25 @@ def outbox_access(loop: StoreLoop, table: Outbox) -> OutboxAccess:
     def rule(method: Callable[[float], Any]) -> Rule[Any]:
         return (yield OutboxCall(method))
 
-    return OutboxAccess(table, lambda method, timeout_s: Task(loop, "outbox", lambda _: rule(method), timeout_s))
+    def call(method: Callable[[float], Any], timeout_s: float) -> Task[Any]:
+        return Task(loop, "outbox", lambda _: rule(method), timeout_s)
+
+    next_wake_at = -math.inf
+
+    def wake() -> None:
+        nonlocal next_wake_at
+        if loop.clock() >= next_wake_at:
+            next_wake_at = math.inf
+            # This is no background task, so that a script's coordinator sends it before it closes.
+            task = call(table.wake, POLL_INTERVAL_S)
+            task.ended = pause
+            task.begin()
+
+    def pause(error: BaseException | None) -> None:
+        nonlocal next_wake_at
+        next_wake_at = loop.clock() + OUTBOX_WAKE_PAUSE_S
+
+    return OutboxAccess(table, call, lambda: loop.post(wake))
 
 
 class StoreBackend(Backend):
@@ -113,8 +138,16 @@ class StoreBackend(Backend):
         super().__init__(
             loop, HeldLeases(loop), timeout_s=DefaultTimeout(timeout_s), node_id=node_id or default_node_id(), io=io
         )
+        self.address = target.address
         self._known = known or Promises(target.shown.partition(":")[0], loss="noticed", records="may_lose_writes")
-        self.documents = Documents(loop, loop.store.clock_step, target.clocks, loop.store.reuses_versions)
+        self.documents = Documents(
+            loop,
+            loop.store.clock_step,
+            target.clocks,
+            loop.store.reuses_versions,
+            clock_source=lambda: loop.store.clock_source,
+            boot_id=boot_id(),
+        )
         if (table := loop.store.outbox()) is not None:
             self.outbox = outbox_access(loop, table)
         self.grace = Grace(self.documents, target.grace_s, lambda: loop.store.durability)
@@ -139,6 +172,12 @@ class StoreBackend(Backend):
             poll_interval=found.poll_interval or POLL_INTERVAL_S,
             namespace=self.loop.target.namespace,
         )
+
+    def refuses_runs(self) -> str:
+        if advice := self.loop.store.refuses_runs:
+            # A refused submission sends no request, so nothing else may notice that the server has been corrected.
+            self._monitor.refresh_if_stale()
+        return advice
 
     def task(self, about: str, rule: Callable[[Task[T]], Rule[T]], timeout_s: float) -> Task[T]:
         return Task(self.loop, about, rule, timeout_s)
@@ -166,6 +205,11 @@ class StoreBackend(Backend):
     def leases(self, prefix: bytes, cursor: Any, timeout_s: float) -> Call[Page[LeaseInfo]]:
         return self.task("leases", functools.partial(self._views.leases, prefix.decode()), timeout_s)
 
+    async def watch_needed_s(self, name: bytes, timeout_s: float, wait: Wait) -> float:
+        text = name.decode()
+        body: NameBody = await wait(self.task(f"state of {text!r}", lambda _: self._views.body(text), timeout_s))
+        return max((each.stamp.seconds for each in body.holders if self.documents.is_in_margin(each)), default=0.0)
+
     async def lease_history(self, name: bytes, timeout_s: float, wait: Wait) -> list[LeasePeriod]:
         return await wait(self.task("lease_history", lambda _: self._views.history(name.decode()), timeout_s))
 
@@ -187,6 +231,18 @@ class StoreBackend(Backend):
             return BackendFacts(self.documents.store_time(), grants_in_s, self.loop.store.used, recovering=recovering)
 
         return await wait(self.task("connect", rule, timeout_s))
+
+    async def write_error(self, timeout_s: float, wait: Wait) -> CoordinationError | None:
+        def rule(task: Task[None]) -> Rule[None]:
+            seen = yield from self.documents.read(PROBE)
+            # If the version has changed, another check has just written, which is proof enough.
+            yield from self.documents.swap(self.documents.write(PROBE, Draft(Body(), seen)))
+
+        try:
+            await wait(self.task("write", rule, timeout_s))
+        except (Unavailable, Indeterminate) as error:
+            return error
+        return None
 
     # Methods that implement ``coordinator.records``.
 

@@ -18,6 +18,7 @@ from tenure.runtime import logs
 from tenure.runtime.errors import LossReason, UsageError, lost_error
 from tenure.runtime.text import program
 from tenure.runtime.waiters import reap_closed_loops
+from tenure.stores.renewals import RenewalQueue
 from tenure.stores.rules.bodies import NameBody, decode
 from tenure.stores.rules.documents import ROOT, Draft, refused
 from tenure.stores.rules.grants import Acquisition, GrantRules
@@ -26,6 +27,7 @@ from tenure.stores.rules.names import NAMES
 from tenure.stores.rules.records import RecordWrite
 from tenure.stores.rules.requests import Rule, Sleep
 from tenure.stores.runner import StoreLoop
+from tenure.stores.store import BATCH_MAX_REQUESTS
 from tenure.stores.tasks import Task
 
 logger = logs.Logger(__name__)
@@ -102,7 +104,10 @@ class Holding:
         self._warned_epoch: str | None = None
         self._listen_scheduled = False
         self._crowded: set[str] = set()
+        # One full batch for each connection keeps them all busy, and one more is ready to be sent.
+        self._renewals = RenewalQueue(self._begin_renewal, lambda: BATCH_MAX_REQUESTS * (loop.sender.limit + 1))
         loop.changed = self._changed
+        rules.documents.leases_held = held.leases.__len__
 
     def spawn(self, about: str, rule: Callable[[Task[Any]], Rule[Any]], until: float = 0.0) -> Task[Any]:
         """Run an operation in a new task, without waiting for its result.
@@ -390,20 +395,31 @@ class Holding:
         return renewed
 
     def _renew_soon(self, lease: StoreLease) -> None:
-        def ended(error: BaseException | None) -> None:
-            lease.renewing = False
-
         if not lease.renewing and (lease.auto_extend or lease.runs_until or lease.remaining() > lease.renew_every_s):
             lease.renewing = True
-            seconds = lease.lease_ms / 1000 if lease.auto_extend else 0.0
-            task = self.spawn(f"renew {lease.shown!r}", lambda _: self._renew(lease, seconds, False), lease.deadline())
-            # Use a short timeout, so that there is time to retry on a new connection if this one is dead.
-            task.timeout_s = min(self.timeout_s, max(RENEWAL_TIMEOUT_MIN_S, lease.granted_ms / 1000 * RENEW_AT))
-            task.retry_max_s = min(task.retry_max_s, lease.granted_ms / 1000 / 20)
-            task.wanted = lambda: lease.key in self.held.leases
-            task.ended = ended
-            task.background = True
-            _make_urgent(task, lease)
+            self._renewals.add(lease, lease.deadline())
+
+    def _begin_renewal(self, lease: StoreLease) -> None:
+        def should_retry() -> bool:
+            # Retries do not count, so leases on a failed shard of the store cannot hold up the others.
+            self._renewals.make_room(lease)
+            return lease.key in self.held.leases
+
+        def ended(error: BaseException | None) -> None:
+            lease.renewing = False
+            self._renewals.make_room(lease)
+
+        if self.loop.stopped:
+            return
+        seconds = lease.lease_ms / 1000 if lease.auto_extend else 0.0
+        task = self.spawn(f"renew {lease.shown!r}", lambda _: self._renew(lease, seconds, False), lease.deadline())
+        # Use a short timeout, so that there is time to retry on a new connection if this one is dead.
+        task.timeout_s = min(self.timeout_s, max(RENEWAL_TIMEOUT_MIN_S, lease.granted_ms / 1000 * RENEW_AT))
+        task.retry_max_s = min(task.retry_max_s, lease.granted_ms / 1000 / 20)
+        task.wanted = should_retry
+        task.ended = ended
+        task.background = True
+        _make_urgent(task, lease)
 
     def extend(self, lease: LeaseState, lease_ms: int) -> Task[ExtendOutcome]:
         assert isinstance(lease, StoreLease)

@@ -12,6 +12,8 @@ from urllib.parse import quote, unquote, unquote_plus
 from tenure.core import arguments
 from tenure.runtime.errors import UsageError
 from tenure.runtime.forks import delaying_forks
+from tenure.runtime.unexpanded import literal_path
+from tenure.stores.providers._urls import COMMON_PARAMETERS
 from tenure.stores.store import MAX_CONNECTIONS, Store
 
 ENTRY_POINTS: Final = "tenure.stores"
@@ -48,7 +50,11 @@ _PASSWORD: Final = re.compile(_BEFORE_PASSWORD + "(.*)(?=@)", re.DOTALL)
 _QUOTED_PASSWORD: Final = re.compile(_BEFORE_PASSWORD + r"""(?! |[^\s@]*: ).*(?=@|['"]…)""", re.DOTALL)
 _HOST: Final = r"(?:\[[^]]*\]|[^:,/?#@]*)(?::\d*)?"
 _AT_ONLY_IN_PARAMETERS: Final = re.compile(rf"[^/]*//(?:[^/?#]*@)?{_HOST}(?:,{_HOST})*(?:/[^?@]*)?\?[^@=]*=")
+_MISPLACED_PARAMETER: Final = re.compile(f"[?&;#]({'|'.join(COMMON_PARAMETERS)})=")
 _ENCODE: Final = "percent-encode any special characters in the password, for example / as %2F and @ as %40"
+_SELECTORS: Final = frozenset(
+    ("context", "db", "dbname", "dc", "endpoint_url", "host", "hostaddr", "port", "region", "service", "unix_socket")
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +76,12 @@ class Target:
     grace_s: float
     clocks: bool
     max_connections: int
+
+    @property
+    def address(self) -> str:
+        """``shown`` with the namespace and the parameters that select a server."""
+        given = sorted(each for each in self.url.partition("?")[2].split("&") if each.partition("=")[0] in _SELECTORS)
+        return f"{self.shown}?{'&'.join([*given, f'namespace={self.namespace}'])}"
 
     @delaying_forks()
     def store(self) -> Store:
@@ -132,12 +144,13 @@ def anchored(target: Any, directory: str = "") -> Any:
     """Make the path of a SQLite URL absolute, starting from ``directory`` or else from the current one.
 
     Otherwise a process that connects after a change of directory would get a database of its own. Any other target is
-    returned unchanged.
+    returned unchanged. Raise ``UsageError`` for a path that needs a shell, such as ``~/tenure.db``.
     """
     if not is_sqlite(target):
         return target
     scheme, slashes, rest = target.strip().partition(":///")
-    if unquote(rest.partition("?")[0]) in ("", ":memory:") or os.path.isabs(unquote(rest)):
+    path = literal_path(rest.partition("?")[0], "the path in the SQLite URL", directory)
+    if unquote(path) in ("", ":memory:") or os.path.isabs(unquote(rest)):
         return target
     return f"{scheme}{slashes}{quote(os.path.join(directory or os.getcwd(), ''))}{rest}"
 
@@ -146,14 +159,7 @@ def find(url: str, namespace: str | None = None) -> Target:
     """Parse a store URL, or raise ``UsageError`` if it is invalid."""
     base, _, query = _with_encoded_password(anchored(url).strip()).partition("?")
     scheme = base.partition(":")[0].lower()
-    tenure_params: dict[str, str] = {}
-    adapter_params = []
-    for parameter in filter(None, query.split("&")):
-        name, _, value = parameter.partition("=")
-        if name in ("namespace", "grace", "clocks", "max_connections"):
-            tenure_params[name] = unquote(value)
-        else:
-            adapter_params.append(parameter)
+    tenure_params, adapter_params = _split_parameters(base, query)
     if namespace is not None and tenure_params.get("namespace", namespace) != namespace:
         raise UsageError(
             "the namespace in the URL differs from the namespace= argument or the NAMESPACE setting",
@@ -178,6 +184,25 @@ def find(url: str, namespace: str | None = None) -> Target:
     return Target(
         rest, mask_urls(shown), _provider(scheme), namespace, grace_s, tenure_params.get("clocks") != "none", limit
     )
+
+
+def _split_parameters(base: str, query: str) -> tuple[dict[str, str], list[str]]:
+    """Return tenure's own parameters by name, and those for the adapter as they were written."""
+    tenure_params: dict[str, str] = {}
+    adapter_params = []
+    for parameter in filter(None, query.split("&")):
+        name, _, value = parameter.partition("=")
+        if name not in COMMON_PARAMETERS:
+            adapter_params.append(parameter)
+        elif tenure_params.setdefault(name, unquote(value)) != unquote(value):
+            raise UsageError(f"the URL sets {name} more than once", "remove one of the values")
+    for part in (base, *adapter_params):
+        if misplaced := _MISPLACED_PARAMETER.search(part):
+            raise UsageError(
+                f"the URL parameter {misplaced[1]} follows the wrong separator",
+                "write ? before the first parameter, and & before each further one",
+            )
+    return tenure_params, adapter_params
 
 
 def _with_encoded_password(url: str) -> str:

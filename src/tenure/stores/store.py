@@ -39,6 +39,9 @@ WAITING_LIST: Final = "#waiting"
 Durability = Literal["none", "flushed", "replicated"]
 """Which failures an acknowledged write is guaranteed to survive: none, a crash, or both a crash and a failover."""
 
+ClockSource = Literal["database", "gateway", "caller"]
+"""Whose clock ``Seen.now`` is: one that all clients share, that of whichever server a client talks to, or its own."""
+
 
 class Seen(NamedTuple):
     """The state of one key, as returned by the store.
@@ -178,6 +181,9 @@ class Store(ABC):
     Attributes:
         clock_step: the resolution of ``Seen.now`` in seconds, if the time is rounded down. For example, it is 1.0 for
             an HTTP ``Date`` header.
+        clock_source: ``"gateway"`` if ``Seen.now`` comes from an agent, router or cluster member that may run on the
+            caller's machine, and ``"caller"`` if all clients run on one machine and read its clock. The store's clock
+            is then no check on the caller's, so tenure trusts it less. Set it in ``open`` at the latest.
         reuses_versions: True if a key's versions start over after the key is deleted. tenure then deletes only job
             records, and keeps all other documents.
         scans_in_order: True if ``scan`` returns keys in ascending byte order, both within and across pages.
@@ -192,12 +198,15 @@ class Store(ABC):
             ``describe_epoch`` reports ``last_write``, ``database`` and ``timeline``.
         used: the fraction of the store's capacity that is in use, if it has a limit at which it rejects writes. Set it
             in ``open`` and ``refresh``. The health check reports a store that is nearly full.
+        refuses_runs: if the server's settings would lose submitted runs, as a cache's do, what the user has to change.
+            Set it in ``open`` and ``refresh``. ``submit`` then raises ``UsageError`` with this advice.
         max_connections: the user's connection limit, which tenure sets before ``open``. tenure never makes more
             concurrent calls than this, including ``listen``. If your client library has its own pool, pass the limit to
             it.
     """
 
     clock_step: float = 0.0
+    clock_source: ClockSource = "database"
     reuses_versions: bool = False
     scans_in_order: bool = False
     delivers_wake: bool = False
@@ -206,6 +215,7 @@ class Store(ABC):
     fences_transactions: bool = False
     durability: Durability = "none"
     used: float = 0.0
+    refuses_runs: str = ""
     max_connections: int = MAX_CONNECTIONS
 
     def __init__(self, url: str, namespace: str) -> None:

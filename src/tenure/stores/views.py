@@ -99,12 +99,13 @@ class Views:
         return [
             LeaseInfo(
                 name, each.slot, each.token, each.node,
-                max(0.0, min(self._documents.left(each.stamp), each.stamp.store - now)),
+                max(0.0, min(self._documents.lease_left(each), each.stamp.store - now)),
                 now - each.since, each.lease_time, each.max_leaders, 0, each.revoked,
                 read_metadata(each.metadata.encode()), len(body.waiters), waiting,
             )
             for each in sorted(body.holders, key=lambda each: each.slot)
-            if not each.ended
+            # The margin is for grants. Here, it would show a dead leader as healthy.
+            if not each.ended and not self._documents.is_in_margin(each)
         ]  # fmt: skip
 
     def state(self, name: str) -> Rule[LeaderGroupState]:
@@ -207,7 +208,7 @@ class Views:
         yield from self._documents.read(ROOT)
         bodies = yield from self._all(task, NameBody, prefix)
         for name, body in bodies.items():
-            if any(self._documents.left(each.stamp) <= 0 for each in body.holders):
+            if any(self._documents.lease_left(each) <= 0 for each in body.holders):
                 bodies[name] = yield from self._rules.names.pruned(name)
         now = self._position(bodies, after)
         if (

@@ -120,7 +120,7 @@ class CandidateMixin(ElectorBase):
         self._ttl_s = arguments.lease_ms(ttl, "ttl") / 1000
         self._claim_s = arguments.duration_ms(claim_timeout, "claim_timeout", 0, LEASE_MAX_MS) / 1000
         self._strategy = strategy
-        self._uses = ElectorUses(self.options.max_leaders, strategy)
+        self._uses = ElectorUses(self.options.max_leaders, strategy, is_renewed=self._arguments["auto_extend"])
         wait_s = arguments.wait_s(self.options.wait_time)
         # Shared with the copies that ``for_tenant`` creates.
         self._own_candidates_per_process = PerProcess(functools.partial(_CandidatesByName, wait_s))
@@ -188,7 +188,7 @@ class StrategicLeaderElector(CandidateMixin, LeaderElector):
     >>> from tenure.strategic import RankedStrategy
     >>> with tenure.local() as coordinator:
     ...     with tenure.StrategicLeaderElector(coordinator, strategy=RankedStrategy(), rank=1) as elector:
-    ...         elector.run_if_leader("nightly-report", lambda: "done")
+    ...         elector.run_if_leader("reindex", lambda: "done")
     'done'
     """
 
@@ -233,12 +233,12 @@ class AsyncStrategicLeaderElector(CandidateMixin, AsyncLeaderElector):
     """The asyncio version of ``StrategicLeaderElector``, with the same arguments.
 
     >>> import asyncio, tenure
-    >>> async def report() -> str:
+    >>> async def reindex() -> str:
     ...     return "done"
     >>> async def main() -> str | None:
     ...     async with tenure.aio.local() as coordinator:
     ...         async with tenure.aio.StrategicLeaderElector(coordinator, weight=2.0) as elector:
-    ...             return await elector.run_if_leader("nightly-report", report)
+    ...             return await elector.run_if_leader("reindex", reindex)
     >>> asyncio.run(main())
     'done'
     """

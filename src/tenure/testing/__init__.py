@@ -2,7 +2,7 @@
 
 >>> from tenure.testing import FakeCoordinator
 >>> with FakeCoordinator() as coordinator:
-...     lease = coordinator.acquire("nightly-report", lease_time=60)
+...     lease = coordinator.acquire("reindex", lease_time=60)
 ...     coordinator.clock.advance(61)
 ...     lease.lost.is_set()
 True

@@ -106,8 +106,8 @@ class FakeCoordinator(Coordinator):
         UsageError: an argument is invalid.
 
     >>> with FakeCoordinator() as coordinator:
-    ...     lease = coordinator.acquire("nightly-report")
-    ...     coordinator.lose("nightly-report"), lease.lost.is_set()
+    ...     lease = coordinator.acquire("reindex")
+    ...     coordinator.lose("reindex"), lease.lost.is_set()
     (1, True)
     """
 

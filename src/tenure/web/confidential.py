@@ -1,4 +1,4 @@
-"""Keeps the arguments and step results of runs from everyone but admins.
+"""Keeps the arguments and results of runs from everyone but admins.
 
 The views wrap these values in ``Confidential``, which only ``dumps`` can turn into text. The ids of runs also
 appear in problems and lease names, so they are not confidential.

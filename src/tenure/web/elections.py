@@ -56,6 +56,7 @@ def _row(election: ElectionView, nodes_max: int) -> dict[str, Any]:
         leaders=status.leaders[:nodes_max],
         standbys=status.standbys[:nodes_max],
         keys=status.keys[:nodes_max],
+        troubled_keys=status.troubled_keys[:nodes_max],
         slots=status.slots[:nodes_max],
         empty_slots=status.empty_slots[:nodes_max],
         lost_leases=status.lost_leases[:NODES_PER_ROW],

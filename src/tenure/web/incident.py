@@ -6,7 +6,7 @@ from typing import Any
 
 from tenure._coordinator import AsyncCoordinator
 from tenure.jobs.admin.recovery import EFFECTS, STOP_ORIGINAL, affected_jobs, held_work, suggested_time, summary
-from tenure.jobs.model.times import parse_time
+from tenure.jobs.admin.typed_times import aware_time
 from tenure.jobs.storage import JobStorage
 from tenure.runtime.errors import UsageError
 
@@ -26,9 +26,8 @@ async def answer(coordinator: AsyncCoordinator, params: dict[str, Any]) -> dict[
     """Record an answer to the incident with this ``id``. Raises UsageError if the request is invalid."""
     try:
         id = int(params["id"])
-        text = params["restored_to"]
-        restored_to = parse_time(text) if text else None
     except ValueError:
-        raise UsageError("id must be a number, and restored_to a time such as 2026-01-01T02:00:00Z") from None
+        raise UsageError("id must be a number") from None
+    restored_to = aware_time(params["restored_to"], "the time of the restore") if params["restored_to"] else None
     await coordinator.jobs.answer_incident(params["answer"], restored_to=restored_to, id=id)
     return {"answered": params["answer"]}

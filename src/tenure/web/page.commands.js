@@ -1,5 +1,5 @@
 // The admin commands for a job and for a single run.
-import { app, button, callApi, checkbox, confirmThen, date, get, given, h, link } from "./page.kit.js";
+import { app, button, callApi, checkbox, confirmThen, date, get, given, h, link, TypedJson } from "./page.kit.js";
 import { isOpen, openStep } from "./page.states.js";
 
 export const RETRY_MESSAGE = "The run is retried now, and its attempt count is reset. " +
@@ -50,18 +50,20 @@ export function jobActions(job) {
 }
 
 export function resultGiven() {
+  const text = get("result").value.trim();
+  if (!text) throw new Error("Nothing was changed: enter a result, or null if the step returns nothing.");
   try {
-    return JSON.parse(get("result").value.trim() || "null");
+    return new TypedJson(text);
   } catch {
     throw new Error('Nothing was changed: the result is not valid JSON. A string needs quotes, such as "ch_123".');
   }
 }
 
-export const resultField = (placeholder) =>
+export const resultField = () =>
   h(
     "label.field",
-    "The step's return value, as JSON",
-    h("input", { id: "result", placeholder, autocomplete: "off", onkeydown: (event) => event.key !== "Enter" }),
+    `The step's return value as JSON, such as "ch_123", or null if it returns nothing`,
+    h("input", { id: "result", autocomplete: "off", onkeydown: (event) => event.key !== "Enter" }),
   );
 export const newKeyOption = () =>
   checkbox(
@@ -75,12 +77,9 @@ function supplyAction(job, run, step, named) {
     confirmLabel: "Save and continue",
     message: "The step is done, but its result could not be stored. " +
       `Run ${run.id} continues with the value that you enter, without repeating the step.`,
-    more: resultField('"ch_123"'),
+    more: resultField(),
   };
-  const body = () => {
-    if (!get("result").value.trim()) throw new Error("Nothing was changed: enter a result.");
-    return { command: "supply", name: job.name, id: run.id, step: step.name, result: resultGiven() };
-  };
+  const body = () => ({ command: "supply", name: job.name, id: run.id, step: step.name, result: resultGiven() });
   return button(
     named ? `Supply result of “${step.name}”` : "Supply result",
     jobCommand(question, body, `Run ${run.id} continues.`),
@@ -95,7 +94,7 @@ function resolveActions(job, run) {
     confirmLabel: "Yes, continue",
     message: `Run ${run.id} continues without repeating the step, so if the call did not take effect, it never will. ` +
       `Look up the idempotency key ${step.key} in the external service first. This cannot be undone.`,
-    more: resultField("null"),
+    more: resultField(),
   };
   const no = {
     title: `Repeat “${step.name}”?`,
@@ -164,19 +163,20 @@ export function dismissAction({ name }) {
     button("Dismiss", jobCommand(question, { command: "dismiss", name }, "Cleared the list of possible duplicates."));
 }
 
-function dismissSkippedAction({ name }) {
+function dismissSkippedAction({ name, has_failed_periods: failed }) {
+  const which = failed ? "failed and skipped times" : "skipped times";
   const question = {
-    title: `Dismiss the skipped times of ${name}?`,
+    title: `Dismiss the ${which} of ${name}?`,
     confirmLabel: "Dismiss all",
-    message: "They are no longer reported as a problem. You can still make them up on the job's page.",
+    message: "They are no longer reported as a problem. You can still make up skipped times on the job's page.",
   };
   return app.admin &&
-    button("Dismiss times", jobCommand(question, { command: "dismiss_skipped", name }, "Dismissed the skipped times."));
+    button("Dismiss times", jobCommand(question, { command: "dismiss_skipped", name }, `Dismissed the ${which}.`));
 }
 
 export function jobProblemActions({ job, kind, run, affected }, named) {
   return [
-    kind === "skipped" && dismissSkippedAction(job),
+    (kind === "skipped" || (kind === "failed" && job.has_failed_periods)) && dismissSkippedAction(job),
     run && affected === 1 && runActions(job, run, false),
     named && run && affected > 1 && h("a.button", { href: link("jobs", job.name) }, "Show all"),
     run

@@ -4,6 +4,7 @@ import {
   badge,
   button,
   callApi,
+  checkbox,
   duration,
   empty,
   get,
@@ -29,6 +30,9 @@ const RUN_FILTERS = {
   done: "Done",
   cancelled: "Cancelled",
 };
+const PAGE_SIZE = 50;
+// A search for a text shows what it has found so far at this interval.
+const PROGRESS_MS = 1000;
 // `pages` has the `after` of each page up to the current one.
 const finder = { state: "", filters: null, pages: [""], query: null, answer: null };
 
@@ -36,11 +40,14 @@ const finder = { state: "", filters: null, pages: [""], query: null, answer: nul
 async function findRuns(name, state, prefix, parentJob, parent) {
   const isNew = app.place !== app.route.join("/");
   if (isNew) finder.state = state;
+  const typed = (!isNew && get("run-search")?.value.trim()) || "";
+  const contains = get("run-start")?.checked ? "" : typed;
   const filters = String(
     new URLSearchParams({
       name,
       state: finder.state,
-      prefix: (!isNew && get("run-search")?.value.trim()) || prefix,
+      prefix: (!contains && typed) || prefix,
+      contains,
       parent_job: parentJob,
       parent,
     }),
@@ -48,7 +55,22 @@ async function findRuns(name, state, prefix, parentJob, parent) {
   if (isNew || finder.filters !== filters) Object.assign(finder, { filters, pages: [""] });
   const query = `${filters}&after=${encodeURIComponent(finder.pages.at(-1))}`;
   if (isNew || finder.query !== query) Object.assign(finder, { answer: await callApi(`api/runs?${query}`), query });
-  return finder.answer;
+  if (contains) await fillPage(filters, query);
+  return { ...finder.answer, contains };
+}
+
+const isUnfilled = ({ runs, next }) => next && runs.length < PAGE_SIZE;
+
+// Each request for a text reads a limited number of runs, and often finds none, so join the answers.
+async function fillPage(filters, query) {
+  const until = performance.now() + PROGRESS_MS;
+  while (finder.query === query && isUnfilled(finder.answer) && performance.now() < until) {
+    const before = finder.answer;
+    const more = await callApi(`api/runs?${filters}&after=${encodeURIComponent(before.next)}`);
+    // Another poll has continued the search, or begun a new one.
+    if (finder.answer !== before) return;
+    finder.answer = { ...more, runs: [...before.runs, ...more.runs], complete: before.complete && more.complete };
+  }
 }
 
 function foundRow(run, named) {
@@ -72,12 +94,17 @@ function foundRow(run, named) {
   );
 }
 
-function matchesNote({ runs, next, complete, counts }) {
+function matchesNote({ runs, next, complete, counts, contains }, searching) {
+  if (searching) {
+    return h("p.note", { id: "searching" }, "Still searching. A search for the start of an id is faster.");
+  }
   if (!complete) {
     return h(
       "p.note",
       { id: "incomplete" },
-      "There may be more matches, because there are too many runs to search. Type more characters of the id.",
+      contains
+        ? "There may be more matches, because the backend has too many runs, or has kept only the start of some ids."
+        : "There may be more matches, because there are too many runs to search. Type more characters of the id.",
     );
   }
   if (!counts) return next && runs.length > 0 && h("p.note", "There may be more matches on the next page.");
@@ -89,6 +116,7 @@ function matchesNote({ runs, next, complete, counts }) {
 export async function runsTab(name = "", state = "", prefix = "", parentJob = "", parent = "") {
   const answer = await findRuns(name, state, prefix, parentJob, parent);
   const { runs, next } = answer;
+  const searching = Boolean(answer.contains && isUnfilled(answer));
   const change = (work) => () => {
     work();
     pollIn(0);
@@ -102,6 +130,7 @@ export async function runsTab(name = "", state = "", prefix = "", parentJob = ""
     }, label)
   ));
   return {
+    unfinished: searching,
     main: [
       h("a.back", { href: name ? link("jobs", name) : link("jobs") }, `← ${name || "All jobs"}`),
       h(
@@ -119,7 +148,8 @@ export async function runsTab(name = "", state = "", prefix = "", parentJob = ""
         ),
         h(
           "div.actions",
-          searchField("run-search", "Start of a run's id"),
+          searchField("run-search", "Any part of a run's id"),
+          h("div", { oninput: () => pollIn(0) }, checkbox("run-start", "Only at the start")),
           button(
             "Refresh",
             change(() => {
@@ -129,7 +159,7 @@ export async function runsTab(name = "", state = "", prefix = "", parentJob = ""
         ),
       ),
       h("div.filters", { id: "run-filters", role: "group", "aria-label": "Show" }, filters),
-      matchesNote(answer),
+      matchesNote(answer, searching),
       h(
         "div.card.runs",
         { id: "run-list" },
@@ -139,11 +169,13 @@ export async function runsTab(name = "", state = "", prefix = "", parentJob = ""
             ["Run", "Status", "Started", "Duration", "Worker", "Details"],
             rowsOf("tr", runs, (run) => foundRow(run, !name)),
           )
+          : searching
+          ? empty("No match yet", "Older runs are searched first.")
           : next
           ? empty("No match on this page", "There may be some on the next.")
           : empty("No run matches", "Change the search or the filter."),
       ),
-      (next || finder.pages.length > 1) &&
+      !searching && (next || finder.pages.length > 1) &&
       h(
         "div.pages",
         { id: "run-pages" },

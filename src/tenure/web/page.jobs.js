@@ -446,6 +446,7 @@ function runSheet(job, run) {
     run.not_kept && h("p.soft", { id: "not-kept" }, run.not_kept),
     run.args.length > 0 &&
     [h("h3", "Arguments"), h("div", { id: "arguments" }, (app.admin ? run.args : [null]).map(valueBox))],
+    run.result.length > 0 && [h("h3", "Result"), h("div", { id: "run-result" }, run.result.map(valueBox))],
     steps.length > 0 && [h("h3", "Steps"), h("ol.events", { id: "steps" }, steps)],
     attempts.length > 0 && [h("h3", "Recent attempts"), h("ol.events", { id: "attempts" }, attempts.reverse())],
     run.traceback &&
@@ -511,13 +512,7 @@ function makeUpAction(name, { first, last }) {
       h("input", { id: "due", value: iso(first), autocomplete: "off", onkeydown: (event) => event.key !== "Enter" }),
     ),
   };
-  const body = () => {
-    const text = get("due").value.trim();
-    if (!/(Z|[+-]\d\d:\d\d)$/.test(text) || Number.isNaN(Date.parse(text))) {
-      throw new Error(`Nothing was changed: enter a time such as ${iso(first)}.`);
-    }
-    return { command: "make_up", name, due_ms: Date.parse(text) };
-  };
+  const body = () => ({ command: "make_up", name, due: get("due").value });
   return button("Make up", jobCommand(question, body, `Requested the run of ${name}.`));
 }
 

@@ -73,6 +73,7 @@ function showTab({ main, sheet, closed, live }) {
 export async function poll(isCurrent) {
   app.route = route();
   const [tab, ...parts] = app.route;
+  let delay = EVERY_MS;
   try {
     const overview = await callApi("api/overview");
     Object.assign(app, { overview, admin: overview.role === "admin", now: overview.at, readAt: null });
@@ -89,12 +90,13 @@ export async function poll(isCurrent) {
     if (!isCurrent()) return;
     app.failed = null;
     showTab(view);
+    if (view.unfinished) delay = 0;
   } catch (error) {
     if (!isCurrent()) return;
     app.failed = error;
   }
   showHeader();
-  pollIn(EVERY_MS);
+  pollIn(delay);
 }
 
 document.onkeydown = (event) => {

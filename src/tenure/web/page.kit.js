@@ -199,13 +199,28 @@ export function relative(at) {
   return h("time", { title: date(at) }, away < 1 ? "now" : at < app.now ? `${span} ago` : `in ${span}`);
 }
 
+// JSON that is sent as it was typed, because JavaScript would round large integers. Throws if it is invalid.
+export class TypedJson {
+  constructor(text) {
+    JSON.parse(text);
+    this.text = text;
+  }
+}
+
+function encode(body) {
+  const fields = Object.entries(body)
+    .filter(([, value]) => value !== undefined)
+    .map(([name, value]) => `"${name}":${value instanceof TypedJson ? value.text : JSON.stringify(value)}`);
+  return `{${fields.join(",")}}`;
+}
+
 export async function callApi(path, body) {
   const csrf = app.overview?.csrf ? Object.fromEntries([app.overview.csrf]) : {};
   const options = body &&
     {
       method: "POST",
       headers: { "X-Tenure": "1", "Content-Type": "application/json", ...csrf },
-      body: JSON.stringify(body),
+      body: encode(body),
     };
   // During an outage, ask for the data that the server last read, instead of waiting for the backend.
   const old = !body && Boolean(app.overview?.outage);
@@ -223,9 +238,9 @@ export async function callApi(path, body) {
     const unknown = body && answer.applied === "unknown"
       ? " The command may or may not have taken effect. Check again in a moment."
       : "";
-    throw Object.assign(new Error((answer.error || `The server responded with status ${response.status}.`) + unknown), {
-      status: response.status,
-    });
+    const hint = body && response.status === 400 && answer.hint ? `; ${answer.hint}` : "";
+    const error = answer.error || `The server responded with status ${response.status}.`;
+    throw Object.assign(new Error(error + hint + unknown), { status: response.status });
   }
   if (old && given(answer.age)) app.readAt = app.now - answer.age;
   return answer;

@@ -80,7 +80,7 @@ function doubtActions(filter) {
     confirmLabel: "Yes, continue",
     message: "The runs continue without repeating the step, so any call that did not take effect never will. " +
       "This cannot be undone.",
-    more: resultField("null"),
+    more: resultField(),
   });
   const no = (runs, workers) => ({
     title: `Repeat ${step}${incident ? " and all later steps" : ""} in ${runs}?`,
@@ -209,7 +209,7 @@ export async function failuresTab(name = "") {
   if (failureList.query !== query || app.place !== `failures/${name}`) {
     Object.assign(failureList, { answer: await callApi(`api/failures?${query}`), query });
   }
-  const { total, found, groups, program } = failureList.answer;
+  const { total, found, groups, command } = failureList.answer;
   const days = new Map();
   for (const group of groups) {
     const day = DAYS.format(group.at * 1000);
@@ -244,7 +244,7 @@ export async function failuresTab(name = "") {
       h(
         "p.soft",
         "This list covers about 2,000 runs in each state. ",
-        h("code", `${program} jobs failures ${name}`),
+        h("code", command),
         " reads them all.",
       ),
     ],

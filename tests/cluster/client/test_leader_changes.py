@@ -86,6 +86,25 @@ def test_short_lease_survives_unresponsive_leader(seed: int) -> None:
     simulate(scenario, seed=seed)
 
 
+@pytest.mark.parametrize("seed", range(24))
+@pytest.mark.shows("V13")
+def test_lease_of_four_seconds_survives_the_longest_election_after_a_freeze(seed: int) -> None:
+    async def scenario(world: World) -> None:
+        world.cluster.election_timeout_s = 1.0
+        lease = await world.aio.acquire("job", lease_time=4, auto_extend=True)
+        assert lease is not None
+        await world.advance(seed / 24 * 4 / 3)
+        world.cluster.silent.add("n1:1")
+        # The followers first name the frozen leader, and then none.
+        world.env.call_later(1.0 + seed % 4 * 0.3, world.cluster.lead, "")
+        world.env.call_later(2.0, world.cluster.lead, "n2:1")
+        await world.advance(6)
+        assert lease.confidence == "held"
+        await lease.release()
+
+    simulate(scenario, seed=seed)
+
+
 @pytest.mark.shows("H10")
 def test_client_stays_connected_to_slow_leader() -> None:
     async def scenario(world: World) -> None:
@@ -236,7 +255,7 @@ def test_client_that_has_never_had_a_leader_uses_another_cluster_at_once(caplog:
 
     async def scenario(world: World) -> None:
         world.cluster.lead("")
-        acquiring = asyncio.ensure_future(world.aio.acquire("job", timeout=3))
+        acquiring = asyncio.ensure_future(world.aio.acquire("job", lease_time=60, timeout=3))
         await world.until(lambda: bool(world.cluster.conns))
         await world.advance(0.1)
         for address in world.cluster.addresses:

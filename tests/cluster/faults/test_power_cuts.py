@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 import tenure
-from tenure.cluster.platform.files import sync_directory
+from tenure.runtime.directories import sync_directory
 from tests.cluster.faults.support_group import caught_up
 from tests.cluster.faults.support_power import KEEP_METADATA, KEEP_NOTHING, PoweredDisk, powered_disk
 from tests.support import eventually

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.faults.support_netns import inside, network
-from tests.docs.consumers.brokers import BROKERS, RabbitMQ
+from tests.docs.consumers.brokers import BROKERS, RabbitMQ, RedisStream
 from tests.docs.consumers.service import HEALTHY, PATIENCE_S, PREFETCH, Service, running_service
 from tests.docs.markdown import examples
 from tests.docs.support_terminals import needs
@@ -93,6 +93,25 @@ def test_rolling_restarts_of_busy_and_idle_leaders(service: Service) -> None:
         service.await_handled()
     service.finish(repeats=0)
     assert not [replica.printed() for replica in service.replicas if "Traceback" in replica.printed()]
+
+
+@pytest.mark.full
+@pytest.mark.shows("V17")
+@pytest.mark.parametrize("service", ["redis"], indirect=True)
+def test_pending_entries_that_were_trimmed_are_logged_and_passed(service: Service) -> None:
+    assert isinstance(service.broker, RedisStream)
+    with service.busy_leader():
+        held = service.numbers("begin")[-1]
+        # One read delivers the rest to the leader's name, as if it had fetched them itself.
+        service.broker.execute("XREADGROUP", "GROUP", "shop", "leader", "STREAMS", "orders", ">")
+        service.broker.execute("XTRIM", "orders", "MAXLEN", "2")
+    service.await_handled()
+    service.await_health(HEALTHY)
+    handled = service.numbers("end")
+    assert handled == sorted(set(handled))
+    assert set(handled) >= {*range(1, held + 1), service.published - 1, service.published}
+    logged = sum(replica.printed().count("was deleted from the stream") for replica in service.replicas)
+    assert logged == service.published - len(handled) > 0
 
 
 def test_killed_leader(service: Service) -> None:

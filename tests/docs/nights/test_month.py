@@ -57,7 +57,7 @@ class Month:
         doubts = await world.runs("in_doubt")
         self.persons[event] += len(doubts) + len(await world.runs("failed"))
         if happened := [id for id in doubts if self.service.served[int(id.rpartition(":")[2])]]:
-            await world.type(f"jobs resolve {world.program.child} {' '.join(happened)} --done")
+            await world.type(f"jobs resolve {world.program.child} {' '.join(happened)} --done --result null")
         if doubts:
             await world.type_printed("resolve", "--yes")
             await world.until_idle()

@@ -81,11 +81,13 @@ class Program:
     Attributes:
         name: a key of ``declarations()``.
         work: the function whose calls are the work.
-        given: expressions that replace the page's definitions of these names.
+        given: expressions that replace the page's definitions of these names. ``LEASE`` is the name of the lease that
+            guards the work, unless that is the innermost one.
         request: for a lock in a web application, the expression that makes one request.
         replicas: one more than can work at a time.
         child: the job whose runs the declaration submits, and which does the work.
         problems: the kinds as which the health check may report that the work keeps raising.
+        late_after: replaces that option of a job, which is retried for so long before it is reported.
     """
 
     name: str
@@ -95,6 +97,7 @@ class Program:
     replicas: int = 2
     child: str = ""
     problems: tuple[str, ...] = ("failing", "failed")
+    late_after: int | None = None
 
     @property
     def kind(self) -> str:
@@ -110,6 +113,8 @@ class Program:
         if self.kind in ("cron", "every"):
             keywords = [each for each in declaration.call.keywords if each.arg != "timezone"]
             declaration.call.keywords = [*keywords, ast.keyword("timezone", ast.Constant("Europe/Berlin"))]
+        if self.late_after is not None:
+            declaration.call.keywords.append(ast.keyword("late_after", ast.Constant(self.late_after)))
         _ReplaceWork(self.work).visit(declaration.parents[0])
         main = self._main(declaration)
         lines = [f"{name} = {value}" for name, value in self.given.items()]

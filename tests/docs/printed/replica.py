@@ -48,6 +48,7 @@ class KeptConnection(sqlite3.Connection):
 class Replica:
     def __init__(self, descriptor: int) -> None:
         self._world = Connection(descriptor)
+        self._names: dict[str, Any] = {}
 
     def run(self) -> None:
         directory, number, source, scheduler.epoch, scheduler.now = self._world.recv()
@@ -59,7 +60,7 @@ class Replica:
         random.seed(number)
         vars(os).update(urandom=random.randbytes)
         configure()
-        names = {
+        self._names = {
             "__name__": "__main__",
             "tenure": tenure,
             "coordinator": tenure.connect(),
@@ -72,7 +73,7 @@ class Replica:
             "post": lambda app, route: TestClient(app).post(app.url_path_for(route.__name__, item=1)),
             "tell": self._ask,
         }
-        exec(compile(source, "program", "exec", dont_inherit=True), names)
+        exec(compile(source, "program", "exec", dont_inherit=True), self._names)
         self._ask("exit")
 
     def _ask(self, *message: object) -> Any:
@@ -91,7 +92,7 @@ class Replica:
     def _round(self, *arguments: object) -> Iterator[float]:
         # After a freeze, the work wakes before tenure's own threads, which is the worst order.
         scheduler.favorite = threading.get_ident()
-        lease = tenure.current_lease()
+        lease = tenure.current_lease(self._names.get("LEASE"))
         held = (f"{lease.name}#{lease.slot}", lease.token) if lease else ("no lease", 0)
         number, seconds, behavior = self._ask("begin", *held, [each for each in arguments if isinstance(each, date)])
         succeeded = False
@@ -128,7 +129,7 @@ def set_up_django() -> None:
 
 def configure() -> None:
     """Provide what the pages leave to the reader: a backend and the reader's own modules."""
-    os.environ["TENURE_CONNECT"] = "sqlite:///tenure.db"
+    os.environ["TENURE_CONNECT"] = os.environ["DATABASE_URL"] = "sqlite:///tenure.db"
     connection = sqlite3.connect("tenure.db", factory=KeptConnection, isolation_level=None, check_same_thread=False)
     connection.executescript("PRAGMA synchronous = OFF; PRAGMA journal_mode = MEMORY")
     vars(sqlite3).update(connect=lambda *args, **kwargs: connection)

@@ -209,6 +209,43 @@ def test_quiet_source_is_no_problem_and_is_handed_over_at_once(service: Service,
     assert (commits, len(second.times)) == (first.tokens, 1)
 
 
+@pytest.mark.shows("V10")
+@pytest.mark.parametrize("tool", ["leader", "supervisor"])
+def test_function_with_a_pause_times_out_while_its_source_does_not_answer(service: Service, tool: str) -> None:
+    async def work() -> None:
+        await read_all(STOP.get().iterate(Source(1)))
+
+    Replica(service, work, tool, takes_stop=True, pause=1, timeout=5)
+    standby = Replica(service, consume, tool, takes_stop=True, pause=1, timeout=5)
+    service.wait(30)
+    assert standby.times
+
+
+@pytest.mark.shows("V10")
+def test_iterator_can_be_closed_after_a_handover_or_a_break(run: Run) -> None:
+    events: list[object] = []
+
+    async def rows() -> AsyncIterator[int]:
+        try:
+            yield 1
+            await asyncio.sleep(3600)
+        finally:
+            events.append("closed")
+
+    async def main() -> None:
+        for breaks in (True, False):
+            stop = tenure.aio.StopEvent()
+            async with contextlib.aclosing(stop.iterate(rows())) as items:
+                async for _ in items:
+                    if breaks:
+                        break
+                    asyncio.get_running_loop().call_soon(stop.set)
+            events.append(stop.is_set())
+
+    run(main())
+    assert events == ["closed", False, "closed", True]
+
+
 def test_lost_lease_still_cancels_the_function(service: Service) -> None:
     endings = []
 

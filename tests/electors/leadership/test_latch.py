@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure import ElectionOptions, LeaderLatch, UsageError
+from tenure import LeaderLatch, UsageError
 from tenure._connect_raft import raft_of
 from tenure.electors.leadership import loop
 from tenure.electors.leadership.campaign import Campaign
@@ -434,12 +434,6 @@ def test_another_option_does_not_change_the_lease_time(tenure_fake: FakeCoordina
         assert latch.lease is not None
         assert latch.lease.lease_time == 10
         assert "1.2" in next(tenure_fake.leases("job")).metadata.values()
-
-
-def test_options_in_place_of_the_name_are_refused(tenure_fake: FakeCoordinator) -> None:
-    options: Any = ElectionOptions()
-    with pytest.raises(UsageError, match="a lease name and keywords"):
-        LeaderLatch(tenure_fake, options)
 
 
 @pytest.mark.shows("P10")

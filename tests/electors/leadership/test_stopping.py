@@ -113,7 +113,7 @@ def test_log_says_where_the_function_is_after_ten_seconds(
     assert not caplog.text
     service.wait(2 if reason == "closing" else 5)
     assert "make the function return when stop is set" in caplog.text
-    assert ("add a last parameter named stop" in caplog.text) == (not takes_stop)
+    assert ("add a parameter named stop" in caplog.text) == (not takes_stop)
     assert ", in serve_forever\n" in caplog.text
 
 

@@ -8,7 +8,6 @@ import gc
 import os
 import random
 import threading
-import zlib
 from collections import Counter
 from contextlib import closing
 from typing import Any
@@ -171,7 +170,10 @@ def test_an_unreadable_entry_is_logged_and_hides_no_other(monkeypatch: pytest.Mo
     entries = [reports.ElectionEntry("a", "latch", active=broken), reports.ElectionEntry("b", "latch")]
     header = reports.Header(reports.FORMAT, 1.0)
     _, _, body = without_loop(reports.encoded(header, entries)).partition(b"\n")
-    assert [each.name for each in reports.ElectionReport(b"key", 1, header, body).entries(1.0)] == ["b"]
+    assert [each.name for each in reports.ElectionReport(b"key", 1, header, body).entries(1.0)] == [
+        reports.UNREADABLE,
+        "b",
+    ]
     assert len(logged) == 1
 
 
@@ -197,20 +199,6 @@ def test_an_entry_that_is_seen_twice_counts_once() -> None:
         "a", "latch", at=9.0, failures=failures, terms=(reports.ReportedTerm(1, 0, 1.0, 1.0),)
     )
     assert reports.merged([entry, entry]) == entry
-
-
-@pytest.mark.parametrize(("version", "problems"), [(2, []), (3, ["election/consumer:failing"]), (4, [])])
-def test_a_report_with_unknown_fields_is_read_unless_its_format_differs(
-    fleet: Fleet, version: int, problems: list[str]
-) -> None:
-    line = (
-        b'{"name":"consumer","kind":"latch","node_id":"web","at":9,"died":9,"later":1,'
-        b'"terms":[{"token":1,"slot":0,"joined":7,"began":8,"ended":9,"end":"failed"}],'
-        b'"failures":{"node_id":"web","message":"KeyError","total":3,"first":5,"times":[9]}}\n'
-    )
-    header = b'{"format":%d,"at":9,"ended":true}\n' % version
-    fleet.observer.records.put("tenure.election/archive", header + zlib.compress(line))
-    assert fleet.problems() == problems
 
 
 def test_the_records_are_out_of_sight(fleet: Fleet) -> None:

@@ -281,6 +281,8 @@ def test_thread_future_can_be_awaited_and_cancelled_from_task(coordinator: Any, 
             await waiting
 
         task = asyncio.ensure_future(wait())
+        # Start the task. On newer Pythons, ``to_thread`` does not yield to the loop if its thread has already finished.
+        await asyncio.sleep(0)
         await asyncio.to_thread(eventually, lambda: coordinator.state("job").waiters == 1, WITHIN_S)
         task.cancel()
         with pytest.raises(asyncio.CancelledError):

@@ -102,6 +102,17 @@ def test_skipped_time_that_nobody_needs_is_no_problem(tenure_fake: FakeCoordinat
         assert problem_ids(tenure_fake) == []
 
 
+def test_failed_period_of_a_schedule_gets_no_circular_advice(tenure_fake: FakeCoordinator) -> None:
+    schedule = tenure.scheduled(tenure_fake, "job", every=HOUR, catch_up="all")(lambda due: 1 / 0)
+    with JobDriver(schedule, raise_errors=False) as driver:
+        driver.advance(HOUR)
+        due = driver.now().replace(minute=0, second=0, microsecond=0)
+        with pytest.raises(tenure.UsageError, match="never retried"):
+            tenure_fake.jobs.retry("job", f"{due:%Y-%m-%dT%H:%M:%SZ}")
+        with pytest.raises(tenure.UsageError, match="never retried"):
+            tenure_fake.jobs.run_now("job", due)
+
+
 def test_submitted_run_cannot_take_the_id_of_a_scheduled_time(tenure_fake: FakeCoordinator) -> None:
     ran: list[datetime] = []
     with JobDriver(periodic(tenure_fake, "job", ran.append, every=HOUR)) as driver:

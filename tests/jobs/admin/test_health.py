@@ -105,7 +105,7 @@ def test_run_in_doubt_is_a_problem_until_it_is_resolved(tenure_fake: FakeCoordin
     with JobDriver(stepping(tenure_fake, str), Crash("after")) as driver:
         driver.run("a")
         assert "'charge' may or may not have happened" in stable_problem(tenure_fake, driver.advance, "job:in_doubt")
-        tenure_fake.jobs.resolve("job", "a", done=True)
+        tenure_fake.jobs.resolve("job", "a", done=True, result=None)
         driver.advance(0)
         assert problem_ids(tenure_fake) == []
 

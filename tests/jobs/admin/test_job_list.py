@@ -204,7 +204,7 @@ def test_requested_run_is_stopped_by_new_pause_but_not_by_second_request() -> No
         fake.jobs.pause("job")
         fake.jobs.run_now("job")
         driver.advance(0)
-        assert [run.attempts for run in fake.jobs.state("job").open] == [2]
+        assert [run.attempts for run in fake.jobs.runs("job")] == [2]
         driver.advance(HOUR)
         assert (len(commands), fake.jobs.state("job").requested, fake.jobs.problems()) == (2, True, [])
         fake.jobs.resume("job")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 from datetime import date
 from decimal import Decimal
+from functools import partial
 from typing import Any
 
 import pytest
@@ -87,6 +88,67 @@ def test_runs_are_found_by_prefix_and_state(coordinator: tenure.Coordinator) -> 
     assert ids(coordinator, None) == [*everything, "order-4"]
 
 
+@pytest.mark.shows("V38")
+def test_runs_are_found_by_any_part_of_their_id(coordinator: tenure.Coordinator) -> None:
+    long = "x" * 100 + "é17"
+    job = tenure.job(coordinator, "job")(declined)
+    for id in ("2027-01-04:17", "2027-01-04:18", "2027-01-05:17", "17", long, "100%_"):
+        job.run(id, 13 if id == "17" else 0)
+    tenure.job(coordinator, "job2")(print).submit("a17b")
+    assert sorted(ids(coordinator, contains="17")) == ["17", "2027-01-04:17", "2027-01-05:17", long]
+    assert ids(coordinator, contains="17", state="failed") == ["17"]
+    assert ids(coordinator, contains=":17", prefix="2027-01-05") == ["2027-01-05:17"]
+    assert ids(coordinator, None, contains="7b") == ["a17b"]
+    assert [ids(coordinator, contains=text) for text in ("%", "é", ".*", "job", "X")] == [["100%_"], [long], [], [], []]
+
+
+@pytest.mark.shows("V38")
+@pytest.mark.parametrize("prefix", ["", "night"])
+def test_search_for_a_text_continues_after_each_bounded_page(
+    fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch, prefix: str
+) -> None:
+    monkeypatch.setattr(search, "SCAN_MAX", 3)
+    job = tenure.job(fake, "job")(print)
+    for number in range(19):
+        job.run(f"night:{number}")
+        fake.clock.advance(1)
+    first = fake.jobs.find("job", contains="7", prefix=prefix, limit=2)
+    assert (first.runs, first.next is None, first.complete) == ((), False, True)
+    assert ids(fake, contains="7", prefix=prefix) == ["night:7", "night:17"]
+
+
+@pytest.mark.shows("V38")
+def test_search_says_when_only_the_start_of_an_id_is_left(
+    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job = tenure.job(tenure_fake, "job")(print)
+    for id in ("night:17", "ada@example.com/" + "x" * 20 + "17"):
+        job.run(id)
+    monkeypatch.setattr(sweep, "DETAILS_KEPT", 0)
+    sweep_now(job)
+    for filters, found, complete in (
+        ({"contains": "17"}, ["night:17"], False),
+        ({"contains": "17", "prefix": "night"}, ["night:17"], True),
+        ({"contains": "ada@example.com/" + "x" * 20 + "17"}, ["ada_example.com_xxxxxxxx…"], True),
+        ({"contains": "@example"}, ["ada_example.com_xxxxxxxx…"], True),
+    ):
+        page = tenure_fake.jobs.find("job", **dict[str, Any](filters))
+        assert ([run.id for run in page.runs], page.complete) == (found, complete)
+
+
+@pytest.mark.shows("V38")
+def test_every_command_tells_a_missing_run_from_a_finished_one(fake: FakeCoordinator) -> None:
+    tenure.job(fake, "job")(print).run("a")
+    changes: list[Any] = [fake.jobs.cancel, fake.jobs.retry, partial(fake.jobs.resolve, done=False)]
+    for command in (fake.jobs.run, *changes):
+        with pytest.raises(tenure.jobs.RunNotFound, match="job 'job' has no run 'b'"):
+            command("job", "b")
+    for command in changes:
+        with pytest.raises(tenure.UsageError, match="it is done") as raised:
+            command("job", "a")
+        assert type(raised.value) is tenure.UsageError
+
+
 def test_page_ends_after_a_bounded_scan(fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(search, "SCAN_MAX", 3)
     job = tenure.job(fake, "job")(print)
@@ -100,7 +162,9 @@ def test_page_ends_after_a_bounded_scan(fake: FakeCoordinator, monkeypatch: pyte
     assert [fake.jobs.find("job", prefix=text).complete for text in ("a", "a2")] == [False, True]
 
 
-@pytest.mark.parametrize("wrong", [{"limit": 0}, {"prefix": 17}, {"state": "lost"}, {"after": "kept/other/run/,1,x"}])
+@pytest.mark.parametrize(
+    "wrong", [{"limit": 0}, {"prefix": 17}, {"contains": 17}, {"state": "lost"}, {"after": "kept/other/run/,1,x"}]
+)
 def test_invalid_filter_is_refused(tenure_fake: FakeCoordinator, wrong: dict[str, Any]) -> None:
     with pytest.raises(tenure.UsageError, match=next(iter(wrong))):
         tenure_fake.jobs.find("job", **wrong)

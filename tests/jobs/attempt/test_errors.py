@@ -203,5 +203,5 @@ def test_cancel_before_a_step_does_not_hide_its_unknown_call(tenure_fake: FakeCo
     stepping(tenure_fake, raising(TimeoutError()), key_ttl=DAY).run("a")
     job = tenure.job(tenure_fake, "job")(raising(tenure.Cancel("the order was withdrawn")))
     assert job.run("a").state == "in_doubt"
-    tenure_fake.jobs.resolve("job", "a", done=True)
+    tenure_fake.jobs.resolve("job", "a", done=True, result=None)
     assert job.run("a").state == "cancelled"

@@ -199,7 +199,7 @@ def test_exhausted_attempts_with_valid_key_fail_run_and_keep_record_small(
     assert len(stored.pop("failures")) == 10
     assert len(stored.pop("traceback")) < 3000
     assert len(json.dumps(stored)) < 1000
-    coordinator.jobs.resolve("job", "a", done=True)
+    coordinator.jobs.resolve("job", "a", done=True, result=None)
     assert job.run("a").state == "done"
 
 
@@ -335,10 +335,10 @@ def test_first_resolution_wins_and_late_worker_reports_duplicate(
         # Another operator resolves the call first.
         before_write(monkeypatch, lambda key, _: key.startswith("job/resolution/"), lambda: resolve(done=False))
         with pytest.raises(VersionConflictError, match="not done, by the operator"):
-            resolve(done=True)
+            resolve(done=True, result=None)
         resolve(done=False)
         with pytest.raises(VersionConflictError, match="not done, by the operator"):
-            resolve(done=True)
+            resolve(done=True, result=None)
         successor.run("a")
 
     stepping(tenure_fake, frozen(tenure_fake, meanwhile, charges)).run("a")
@@ -466,7 +466,7 @@ def test_resolved_run_continues_although_it_could_not_be_woken(
 
     def resolve(*_: object) -> None:
         before_write(monkeypatch, lambda key, value: key == "job/run/job/a" and b"in_doubt" not in value, outage)
-        tenure_fake.jobs.resolve("job", "a", done=True)
+        tenure_fake.jobs.resolve("job", "a", done=True, result=None)
 
     if during_attempt:
         looking_up = tenure.job(tenure_fake, "job", backoff=(3600, 3600))
@@ -534,7 +534,7 @@ def test_id_is_forgotten_after_its_retention_unless_an_open_run_needs_it(tenure_
         driver.run("b")
         driver.advance(90)
         assert not job.submit("b")
-        tenure_fake.jobs.resolve("job", "a", done=True)
+        tenure_fake.jobs.resolve("job", "a", done=True, result=None)
         tenure_fake.clock.advance(101)
         sweep_now(job)
         assert job.submit("b")

@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 
 import tenure
+from tenure import Limit
 from tenure.jobs.model.records import LATE_AFTER_S
-from tenure.recipes import Limit
 from tenure.testing import FakeCoordinator, JobDriver
 from tests.jobs.support_timeouts import TIMEOUT_S, Timeouts
 from tests.support import eventually

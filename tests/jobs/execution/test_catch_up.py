@@ -89,7 +89,7 @@ def test_scheduled_runs_do_not_pile_up_while_resource_is_held(tenure_fake: FakeC
         eventually(lambda: tenure_fake.jobs.state("job").workers, PATIENCE_S)
         for _ in range(5):
             tenure_fake.clock.advance(10)
-        assert (times.ran, tenure_fake.jobs.state("job").open) == ([], ())
+        assert (times.ran, tenure_fake.jobs.state("job").open) == ([], 0)
         other.release()
         # The worker may be backing off between two attempts to acquire the resource.
         advance_until(tenure_fake, lambda: times.ran)

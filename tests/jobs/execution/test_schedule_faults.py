@@ -76,7 +76,7 @@ def test_fault_at_any_write_neither_repeats_nor_hides_scheduled_run(fault: str, 
                 assert times.ran in ([1, 2], [2]), failed
                 assert recorded in ({1: "failed", 2: "completed"}, dict.fromkeys([1, *times.ran], "completed")), failed
                 assert times.ran == [1, 2] or (fault, recorded[1]) == ("kill", "failed"), failed
-                assert (state.open, state.skipped, problem_ids(fake)) == ((), (), []), failed
+                assert (state.open, state.skipped, problem_ids(fake)) == (0, (), []), failed
         if not failed:
             break
     assert number > 4
@@ -87,7 +87,7 @@ def test_killed_run_is_reported_until_next_run_succeeds(tenure_fake: FakeCoordin
     with JobDriver(times.periodic(), Crash("end")) as driver:
         driver.advance(PERIOD)
         state = tenure_fake.jobs.state("job")
-        assert (outcomes(tenure_fake), state.open, problem_ids(tenure_fake)) == (["failed"], (), ["job:failed"])
+        assert (outcomes(tenure_fake), state.open, problem_ids(tenure_fake)) == (["failed"], 0, ["job:failed"])
         assert state.error == WORKER_LOST
         driver.advance(PERIOD)
         assert (times.ran, problem_ids(tenure_fake)) == ([1, 2], [])

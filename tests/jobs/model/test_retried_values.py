@@ -8,67 +8,45 @@ import importlib
 import logging
 import sqlite3
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing
-from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from types import ModuleType
-from typing import Any, NamedTuple
+from typing import Any
 
 import pytest
 
 import tenure
 import tenure.aio
-from tenure.jobs import Run, RunState
-from tenure.jobs.model.placeholder import MissingResult
+from tenure.jobs import Run
+from tenure.jobs.model.class_names import home_of
+from tenure.jobs.model.placeholder import Absence, MissingResult
 from tenure.jobs.model.values import pack, unpack
 from tenure.testing import JobDriver
+from tests.jobs.model.support import (
+    Access,
+    Order,
+    Outcome,
+    Pair,
+    Payment,
+    Text,
+    branch,
+    local_enum,
+    local_object,
+    retried,
+)
 from tests.jobs.support_jobs import QUICK
 
 pytestmark = [pytest.mark.quick, pytest.mark.shows("U13")]
 
-Outcome = enum.Enum("Outcome", "PAID DECLINED")
 Priority = enum.IntEnum("Priority", "LOW HIGH")
-Access = enum.Flag("Access", "READ WRITE DELETE")
 Bits = enum.IntFlag("Bits", "ONE TWO")
 SHOP = "import enum\nOutcome = enum.Enum('Outcome', 'PAID DECLINED')"
 
 
-class Order:
-    class Status(str, enum.Enum):
-        OPEN = "open"
-
-
 class Corner(tuple[int, int], enum.Enum):
     ORIGIN = (0, 0)
-
-
-@dataclass
-class Payment:
-    id: str
-
-
-class Pair(NamedTuple):
-    left: int
-    right: int
-
-
-class Text(str):
-    pass
-
-
-def local_enum(*bases: type) -> Any:
-    class Local(*bases, enum.Enum):  # type: ignore[misc]
-        PAID = "paid"
-
-    return Local.PAID
-
-
-def local_object() -> object:
-    class Local:
-        pass
-
-    return Local()
 
 
 def load(monkeypatch: pytest.MonkeyPatch, name: str, source: str = SHOP, file: str = "/app/shop.py") -> Any:
@@ -77,27 +55,6 @@ def load(monkeypatch: pytest.MonkeyPatch, name: str, source: str = SHOP, file: s
     monkeypatch.setitem(sys.modules, name, module)
     exec(source, vars(module))
     return module
-
-
-def retried(
-    coordinator: tenure.Coordinator,
-    result: object,
-    use: Callable[[Any], object] = lambda result: result,
-    between: Callable[[], object] = lambda: None,
-    **options: Any,
-) -> tuple[RunState, list[Any]]:
-    """Make two attempts, and return the run and what ``use`` made of the step's result in each."""
-    seen = []
-
-    @tenure.job(coordinator, "job", max_attempts=2, **QUICK)
-    def job(run: Run) -> None:
-        seen.append(use(run.step("charge", lambda key: result, **options)))
-        if run.attempt == 1:
-            raise OSError
-
-    job.run("a")
-    between()
-    return job.run("a"), seen
 
 
 def through_storage(value: object) -> Any:
@@ -135,8 +92,9 @@ def test_enums_in_containers_and_keys() -> None:
     assert repr(through_storage(value)) == repr(value)
 
 
-def test_other_keys_become_strings_beside_an_enum_too() -> None:
-    assert through_storage({Outcome.PAID: 0, 1: 0, None: 0}) == {Outcome.PAID: 0, "1": 0, "null": 0}
+def test_other_keys_are_refused_beside_an_enum_too() -> None:
+    with pytest.raises(tenure.UsageError, match="the key 1 would come back as a string"):
+        through_storage({Outcome.PAID: 0, 1: 0})
 
 
 @pytest.mark.parametrize(
@@ -206,9 +164,12 @@ def test_decoding_imports_nothing(monkeypatch: pytest.MonkeyPatch, tmp_path: Pat
         unpack(stored)
 
 
-def test_local_enum_is_refused_as_an_argument() -> None:
-    with pytest.raises(tenure.UsageError, match="top level of a module"):
-        through_storage(local_enum())
+@pytest.mark.shows("V22")
+@pytest.mark.parametrize("member", [local_enum(), local_enum(str)], ids=["plain", "str"])
+def test_local_enum_is_refused_as_an_argument(member: enum.Enum) -> None:
+    for value in (member, {member: 1}):
+        with pytest.raises(tenure.UsageError, match="top level of a module"):
+            through_storage(value)
 
 
 def test_local_enum_as_a_result_fails_only_a_retry(tenure_local: tenure.Coordinator) -> None:
@@ -221,24 +182,11 @@ def test_local_enum_is_fetched_again_with_its_key(tenure_local: tenure.Coordinat
     assert (state.state, seen) == ("done", [paid, paid])
 
 
-@pytest.mark.parametrize(
-    ("result", "kind"), [(Pair(1, 2), list), (Text("a"), str), (local_enum(str), str)], ids=["tuple", "str", "enum"]
-)
+@pytest.mark.parametrize(("result", "kind"), [(Pair(1, 2), tuple), (Text("a"), str)], ids=["tuple", "str"])
 def test_subclass_of_a_json_type_is_that_type_in_every_attempt(
     tenure_local: tenure.Coordinator, result: object, kind: type
 ) -> None:
     assert retried(tenure_local, result, type)[1] == [kind, kind]
-
-
-def branch(result: object) -> str:
-    match result:
-        case Payment(id="declined"):
-            return "declined"
-        case {"status": "paid"}:
-            return "paid"
-        case [_, _]:
-            return "two"
-    return "other"
 
 
 @pytest.mark.parametrize(
@@ -268,7 +216,7 @@ def test_transactional_step_remembers_the_class_too(tenure_local: tenure.Coordin
 
 def test_missing_result_of_an_earlier_format_is_refused() -> None:
     with pytest.raises(tenure.NonRetryableError, match="could not be stored"):
-        MissingResult.permanent("charge", None)
+        MissingResult.permanent(Absence("charge", {}, "", lambda error: error))
 
 
 @pytest.mark.parametrize("result", [Payment("a"), {"body": b""}], ids=["object", "mapping"])
@@ -416,3 +364,63 @@ def test_one_base_does_not_answer_for_another(tenure_local: tenure.Coordinator, 
     gateway.Both = type("Both", (Payment, Order), {"__module__": "gateway"})
     state, seen = retried(tenure_local, gateway.Both("a"), lambda got: isinstance(got, Order), new_worker)
     assert (state.state, seen) == ("failed", [True])
+
+
+MAIN = """
+import enum
+class Plan(str, enum.Enum):
+    PRO = "pro"
+seen = []
+def bill(run, plan):
+    seen.append((plan is Plan.PRO, run.step("plan", lambda key: Plan.PRO) is Plan.PRO))
+    if run.attempt == 1:
+        raise OSError
+"""
+
+
+@pytest.mark.shows("V22")
+@pytest.mark.parametrize("submitter", ["main", "__main__"])
+@pytest.mark.parametrize("worker", ["main", "__main__"])
+def test_job_gets_its_own_copy_of_an_enum_that_is_defined_twice(
+    tenure_local: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch, submitter: str, worker: str
+) -> None:
+    """``uvicorn.run("main:app")`` imports the script that calls it."""
+    copies = {name: load(monkeypatch, name, MAIN, "/app/main.py") for name in ("main", "__main__")}
+    job = tenure.job(tenure_local, "job", **QUICK)(copies[worker].bill)
+    job.submit("a", copies[submitter].Plan.PRO)
+    assert [job.run("a", None).state for _ in range(2)] == ["waiting", "done"]
+    assert copies[worker].seen == [(True, True)] * 2
+
+
+@pytest.mark.shows("V22")
+def test_result_of_the_other_copy_of_an_enum_is_not_stored(monkeypatch: pytest.MonkeyPatch) -> None:
+    imported, _ = (load(monkeypatch, name) for name in ("shop", "__main__"))
+    assert unpack(pack(imported.Outcome.PAID, "the value", 1000, "tasks"), "tasks") is imported.Outcome.PAID
+    with pytest.raises(tenure.UsageError, match="loaded only once"):
+        pack(imported.Outcome.PAID, "the value", 1000, "__main__")
+
+
+def test_wrapper_from_another_module_does_not_choose_a_copy(monkeypatch: pytest.MonkeyPatch) -> None:
+    bill = load(monkeypatch, "__main__", MAIN).bill
+    assert [home_of(each) for each in (bill, partial(bill), lambda run: bill(run, 1))] == ["__main__", "__main__", ""]
+
+
+@pytest.mark.shows("V22")
+def test_name_and_value_that_now_belong_to_different_members(monkeypatch: pytest.MonkeyPatch) -> None:
+    source = "import enum\nPlan = enum.Enum('Plan', {})"
+    stored = pack(load(monkeypatch, "shop", source.format({"PRO": "pro"})).Plan.PRO, "the value", 1000)
+    load(monkeypatch, "shop", source.format({"LEGACY": "pro", "PRO": "pro-2027"}))
+    with pytest.raises(LookupError, match=r"'pro' now belongs to Plan\.LEGACY"):
+        unpack(stored)
+    edited = load(monkeypatch, "shop", source.format({"PRO": "professional"}))
+    assert unpack(stored) is edited.Plan.PRO
+
+
+@pytest.mark.shows("V22")
+def test_job_of_a_factory_refuses_an_enum_that_is_defined_twice(
+    tenure_local: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    imported, _ = (load(monkeypatch, name, MAIN, "/app/main.py") for name in ("main", "__main__"))
+    job = tenure.job(tenure_local, "job")(lambda run, plan: None)
+    with pytest.raises(tenure.UsageError, match="loaded only once"):
+        job.submit("a", imported.Plan.PRO)

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import time
 from datetime import datetime, timezone
+from typing import Any
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+import tenure
 from tenure.jobs.execution.ticker import MISSED_AFTER_MS, Decision, Gap, decide, gaps_of
 from tenure.jobs.model.incidents import Incidents
 from tenure.jobs.model.records import Control, LostPeriod, Pause, Skip
 from tenure.jobs.model.times import Cron, Every, Plan, moment, zone_of
 from tenure.runtime.errors import UsageError
+from tenure.testing import FakeCoordinator
 
 HOUR_MS = 3_600_000
 # 2026-12-01 00:00 UTC.
@@ -54,6 +57,53 @@ def test_cron_aliases() -> None:
 @pytest.mark.parametrize("cron", ["30 4 * * * *", "0 30 4 * * * 2026", "@reboot"])
 def test_cron_without_five_fields_is_refused(cron: str) -> None:
     with pytest.raises(UsageError, match="five fields"):
+        first_run(cron)
+
+
+@pytest.mark.shows("V21")
+@pytest.mark.parametrize("weekdays", ["MON-SUN", "sat-sun", "1-0", "WED,FRI-MON"])
+def test_range_of_weekdays_past_saturday_gets_advice_that_works(weekdays: str) -> None:
+    with pytest.raises(UsageError, match=r"MON-7.*FRI-7,MON") as raised:
+        first_run(f"0 9 * * {weekdays}")
+    assert "minute hour" not in str(raised.value)
+    assert first_run("0 9 * * MON-7") == first_run("0 9 * * *")
+    assert first_run("0 9 * * FRI-7,MON") == first_run("0 9 * * FRI,SAT,SUN,MON")
+
+
+@pytest.mark.shows("V34")
+@pytest.mark.parametrize("declare", [tenure.job, tenure.scheduled])
+@pytest.mark.parametrize("days", ["1-7 * sat", "1,2,3,4,5,6,7 * 6", "8-14 1,7 TUE", "1-7,15-21 * 1-5", "25-31 * FRI"])
+def test_week_of_the_month_with_a_weekday_is_refused(tenure_fake: FakeCoordinator, declare: Any, days: str) -> None:
+    with pytest.raises(UsageError, match=r"SAT#1.*6L"):
+        declare(tenure_fake, "job", cron=f"0 22 {days}")(lambda run: None)
+
+
+@pytest.mark.shows("V34")
+@pytest.mark.parametrize(
+    ("days", "first"),
+    [
+        ("* * SAT#1", "04-04"),
+        ("* * SAT#1,SAT#3", "04-04"),
+        ("* * 6L", "03-28"),
+        ("1-7 * *", "04-01"),
+        ("1-7 * */7", "04-05"),
+        ("1,15 * FRI", "04-01"),
+        ("L * FRI", "03-31"),
+    ],
+)
+def test_other_combinations_of_days_are_accepted(tenure_fake: FakeCoordinator, days: str, first: str) -> None:
+    tenure.job(tenure_fake, "job", cron=f"0 22 {days}")(lambda run: None)
+    assert first_run(f"0 22 {days}") == f"2026-{first} 22:00"
+
+
+@pytest.mark.shows("V34")
+def test_refused_days_that_an_earlier_release_has_registered_can_be_read() -> None:
+    assert first_run("0 22 1-7 * sat") == "2026-03-28 22:00"
+
+
+@pytest.mark.parametrize("cron", ["0 9 * * 12", "9 30 * * MON-FRI"])
+def test_misplaced_field_gets_advice_about_the_order(cron: str) -> None:
+    with pytest.raises(UsageError, match="minute hour day month weekday"):
         first_run(cron)
 
 

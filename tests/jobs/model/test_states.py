@@ -32,6 +32,7 @@ EVENTS: dict[Event, Callable[[StoredRun], Transition]] = {
     "gave_up": lambda run: states.gave_up("declined"),
     "worker_lost": lambda run: states.worker_lost(run, NOW),
     "held_back": lambda run: states.held_back(run, NOW + 1),
+    "resource_busy": lambda run: states.resource_busy(run, "customer/17", NOW + 1),
     "cancelled": lambda run: states.cancelled(),
 }
 
@@ -53,6 +54,7 @@ retried         ready/0      ready/0      ready/0      ready/0      ready/0     
 gave_up         -            -            cancelled/0  -            cancelled/0  -            -     -
 worker_lost     -            -            ready/1      -            in_doubt/1   -            -     -
 held_back       waiting/2    waiting/2    -            waiting/2    in_doubt/2   -            -     -
+resource_busy   waiting/2    waiting/2    -            waiting/2    in_doubt/2   -            -     -
 cancelled       cancelled/0  cancelled/0  cancelled/0  cancelled/0  cancelled/0  cancelled/0  -     -
 """
 HEADER, *ROWS = (line.split() for line in TABLE.strip().splitlines())

@@ -16,7 +16,7 @@ import pytest
 
 import tenure
 from tenure.jobs import Run
-from tenure.jobs.model.placeholder import MissingResult, describe_result
+from tenure.jobs.model.placeholder import Absence, MissingResult, describe_result
 from tenure.jobs.submission import ARGUMENTS_MAX_BYTES
 from tenure.testing import FakeCoordinator
 from tests.jobs.support_jobs import DAY, QUICK, crash, kill
@@ -160,7 +160,7 @@ def test_fetching_a_result_again_never_hides_a_duplicate(
 def test_run_that_does_not_use_a_missing_result_finishes(tenure_local: tenure.Coordinator) -> None:
     @tenure.job(tenure_local, "job", **QUICK)
     def job(run: Run) -> object:
-        response = run.step("post", lambda key: object())
+        response = run.step("post", lambda key: b"")
         return kill() if run.attempt == 1 else response
 
     crash(job)
@@ -183,6 +183,7 @@ def test_run_that_does_not_use_a_missing_result_finishes(tenure_local: tenure.Co
         lambda x: x < 1,
         lambda x: 1 + x,
         lambda x: x.id,
+        lambda x: setattr(x, "id", 1),
         lambda x: x["id"],
         lambda x: x(),
         lambda x: 1 in x,
@@ -191,4 +192,4 @@ def test_run_that_does_not_use_a_missing_result_finishes(tenure_local: tenure.Co
 )
 def test_any_use_of_a_missing_result_raises(use: Callable[[Any], object]) -> None:
     with pytest.raises(tenure.NonRetryableError, match="could not be stored"):
-        use(MissingResult.permanent("charge", describe_result(object())))
+        use(MissingResult.permanent(Absence("charge", describe_result(Shop.__new__(Shop)), "", lambda error: error)))

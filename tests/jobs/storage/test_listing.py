@@ -47,7 +47,7 @@ def test_health_check_counts_a_backlog_without_reading_it(tenure_fake: FakeCoord
         assert tenure_fake.jobs.problems()[0].message.startswith(f"{count} runs are waiting, such as 0000")
         costs.append(list(page_sizes))
     assert costs[0] == costs[1]
-    assert len(list(tenure_fake.jobs.runs("job"))) == len(tenure_fake.jobs.state("job").open) == 1000
+    assert len(list(tenure_fake.jobs.runs("job"))) == tenure_fake.jobs.state("job").open == 1000
     page_sizes.clear()
     assert list(tenure_fake.jobs.runs("job", state="failed")) == []
     assert sum(page_sizes) <= TAKE_MAX

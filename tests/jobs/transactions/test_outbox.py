@@ -19,7 +19,7 @@ from tenure.core.backend import OUTBOX_LIST, OutboxRow
 from tenure.jobs.decorators import definition_of
 from tenure.jobs.storage import JobStorage
 from tenure.jobs.storage.access import BackendAccess
-from tenure.jobs.transactions import outbox
+from tenure.jobs.transactions import deferred, outbox
 from tenure.jobs.worker import dispatcher
 from tenure.stores.backend import outbox_access
 from tenure.stores.runner import StoreLoop
@@ -157,7 +157,7 @@ def test_run_is_created_once_wherever_its_mover_crashes(
 def test_row_is_deleted_only_after_its_run_exists(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with tenure.connect(f"memory://{tmp_path.name}") as store:
         run = definition_of(tenure.job(store, "job")(print)).new_run("a")
-        rows = [OutboxRow(1, "job", run.created, outbox._as_text(run).encode(), "")]
+        rows = [OutboxRow(1, "job", run.created, deferred.as_text(run).encode(), "")]
         store._backend.outbox = outbox_access(
             cast(StoreLoop, store._backend.loop), Mock(rows=lambda *_: list(rows), delete=lambda *_: rows.clear())
         )
@@ -183,7 +183,7 @@ class Backlog:
         )
 
     def add(self, id: int) -> None:
-        self.left[id] = OutboxRow(id, "job", 0.0, outbox._as_text(self._job.new_run(str(id))).encode(), "")
+        self.left[id] = OutboxRow(id, "job", 0.0, deferred.as_text(self._job.new_run(str(id))).encode(), "")
 
     def _rows(self, after: int, limit: int, timeout: float) -> list[OutboxRow]:
         return [self.left[id] for id in sorted(self.left) if id > after][:limit]
@@ -243,13 +243,40 @@ def test_outbox_keeps_the_time_of_a_delayed_run(shop: Shop, store: tenure.Coordi
     assert at - timedelta(seconds=5) <= (runs["delay"].due or at) <= at + timedelta(hours=1)
 
 
-def test_error_about_a_missing_run_mentions_the_outbox(shop: Shop, store: tenure.Coordinator) -> None:
-    submit(shop, crediting(shop, store), "a")
-    with pytest.raises(tenure.UsageError, match="may still be in the outbox"):
-        store.jobs.run("job", "a")
-    for command, name, id in ((store.jobs.run, "other", "a"), (store.jobs.cancel, "job", "b")):
-        with pytest.raises(tenure.UsageError, match="never submitted"):
+@pytest.mark.shows("V38")
+def test_run_in_the_outbox_is_found_and_left_there(shop: Shop, store: tenure.Coordinator) -> None:
+    job = crediting(shop, store)
+    ids = ["ab", "é'\"\\%_\n\0 $1", "abc"]
+    for id in ids:
+        submit(shop, job, id)
+    submit(shop, job, "ab", delay=DAY)
+    submit(shop, job, "later", delay=DAY)
+    waiting = [store.jobs.run("job", id) for id in (*ids, "later")]
+    assert [(run.id, run.state) for run in waiting] == [*((id, "ready") for id in ids), ("later", "scheduled")]
+    assert len(shop.query("SELECT id FROM tenure.tenure_outbox")) == 5
+    for command, name, id in ((store.jobs.run, "other", "ab"), (store.jobs.cancel, "job", "a")):
+        with pytest.raises(tenure.jobs.RunNotFound, match="never submitted"):
             command(name, id)
+    move(store)
+    assert [store.jobs.run("job", run.id) for run in waiting] == waiting
+
+
+@pytest.mark.shows("V38")
+@pytest.mark.parametrize(("command", "state"), [("run", "ready"), ("cancel", "cancelled")])
+def test_run_is_found_while_a_worker_moves_it(
+    shop: Shop, store: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch, command: str, state: str
+) -> None:
+    submit(shop, crediting(shop, store), "a")
+    real = JobStorage.find
+
+    async def find_and_then_move(storage: JobStorage, job: str, id: str) -> Any:
+        found = await real(storage, job, id)
+        move(store)
+        return found
+
+    monkeypatch.setattr(JobStorage, "find", find_and_then_move)
+    getattr(store.jobs, command)("job", "a")
+    assert store.jobs.run("job", "a").state == state
 
 
 @pytest.mark.parametrize(("command", "state"), [("cancel", "cancelled"), ("retry", "ready")])

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import itertools
+import os
 import re
+import stat
 import threading
 from collections.abc import Iterator
 from decimal import Decimal
@@ -14,7 +17,7 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure.jobs.attempt import step_table
+from tenure.core.postgresql import CREATE_STEPS
 from tenure.jobs.decorators import definition_of
 from tenure.jobs.storage import JobStorage
 from tenure.jobs.sweep import sweep
@@ -92,6 +95,24 @@ def test_step_writes_once_when_interrupted_after_any_statement(
         if not reached:
             break
     assert place > 6
+
+
+@kinds(*SQLITE)
+def test_commit_on_sqlite_is_durable_before_the_step_is_done(
+    shop: Shop, fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """SQLite commits by deleting its journal, and by default does not sync the directory afterward."""
+    synced = []
+    results: list[Any] = []
+
+    def fsync(fd: int) -> None:
+        if stat.S_ISDIR(os.fstat(fd).st_mode):
+            synced.append((shop.credits, list(results)))
+        raise OSError(errno.EINVAL, "this file system cannot sync directories")
+
+    monkeypatch.setattr(os, "fsync", fsync)
+    assert run_once(crediting(shop, fake, results)).state == "done"
+    assert synced == [(["a"], [])]
 
 
 @every_kind
@@ -237,7 +258,7 @@ def test_frozen_worker_neither_blocks_nor_overlaps_its_successor(
         await shop.step(run, do, connection=db)
         continued.append(run.attempt)
 
-    shop.query(f"CREATE SCHEMA IF NOT EXISTS tenure; {step_table.CREATE.format(table=shop.steps_table)}")
+    shop.query(f"CREATE SCHEMA IF NOT EXISTS tenure; {CREATE_STEPS.format(table=shop.steps_table)}")
     monkeypatch.setattr(databases.Database, "transaction", transaction)
     job = shop.job(fake, function, **QUICK)
     assert job.run("a").state == "done"
@@ -334,8 +355,8 @@ def test_row_is_deleted_one_retention_period_after_run_ends(shop: Shop, fake: Fa
 # Steps without ``connection=`` inside a SQLAlchemy transaction.
 
 
-@kinds("session+sqlite", "connection+psycopg", "scoped+psycopg", "async-session+asyncpg", "async-connection+psycopg")
-@pytest.mark.shows("K29")
+@every_kind
+@pytest.mark.shows("K29", "V25")
 @pytest.mark.parametrize("writes", ["before", "inside", "and commits", "nothing"])
 def test_ordinary_step_is_refused_while_writes_are_uncommitted(shop: Shop, fake: FakeCoordinator, writes: str) -> None:
     calls = []
@@ -348,7 +369,9 @@ def test_ordinary_step_is_refused_while_writes_are_uncommitted(shop: Shop, fake:
             if writes == "and commits":
                 await shop.end(db, "commit")
 
-        await (shop.credit(db) if writes == "before" else shop.begin(db))
+        await shop.begin(db)
+        if writes == "before":
+            await shop.credit(db)
         await shop.step(run, do)
         await shop.end(db, "commit")
 

@@ -56,7 +56,7 @@ def place(request: pytest.FixtureRequest) -> Iterator[str]:
         yield request.getfixturevalue("tenure_group").endpoints
     else:
         with server().running() as running:
-            yield f"{running.url}?grace=0"
+            yield f"{running.url}?grace=0" + ("&durability=memory" if server is Redis else "")
 
 
 @pytest.fixture
@@ -98,7 +98,11 @@ def test_kills_freeze_and_changing_tenants_neither_repeat_nor_lose_work(
     assert [doubt.step for doubt in doubts] in [["mail"] * count for count in range(4)]
     for doubt in doubts:
         jobs.resolve(
-            name, doubt.id, done=any(line.endswith(doubt.key) for line in workers.lines("mails")), token=doubt.token
+            name,
+            doubt.id,
+            done=any(line.endswith(doubt.key) for line in workers.lines("mails")),
+            result=None,
+            token=doubt.token,
         )
     eventually(lambda: not states(operator, name), 30)
     once = Counter(path.name for path in (workers.directory / "tenants").iterdir())

@@ -86,7 +86,7 @@ class Operator:
         for run in await self._jobs.runs(self._child, state="in_doubt"):
             assert run.doubt is not None
             done = self._took_effect(run)
-            await self._jobs.resolve(self._child, run.id, done=done, token=run.doubt.token)
+            await self._jobs.resolve(self._child, run.id, done=done, result=None, token=run.doubt.token)
 
     def _took_effect(self, run: RunState) -> bool:
         assert run.doubt is not None

@@ -74,8 +74,11 @@ PROGRAMS = {
 def _payment_intent(invoice: int, attempt: Attempt) -> Module:
     return Module(
         status="requires_payment_method" if attempt.outcome == "declined" else "succeeded",
-        last_payment_error=Module(code="card_declined") if attempt.outcome == "declined" else None,
-        latest_charge=Module(refunded=False, disputed=attempt.outcome == "returned"),
+        latest_charge=Module(
+            status="failed" if attempt.outcome == "declined" else "succeeded",
+            refunded=False,
+            disputed=attempt.outcome == "returned",
+        ),
         metadata=Module(invoice=str(invoice)),
     )
 
@@ -98,6 +101,7 @@ def _stripe(shop: Shop) -> Module:
         PaymentIntent=Module(create=create, list=list_intents),
         Customer=Module(list_payment_methods=list_payment_methods),
         CardError=CardError,
+        InvalidRequestError=type("InvalidRequestError", (Exception,), {}),
     )
 
 
@@ -170,7 +174,9 @@ def load(program: Program, shop: Shop, coordinator: tenure.Coordinator) -> dict[
         "fastapi": application,
         "stripe": _stripe(shop),
         "smtplib": _smtplib(shop),
-        "django.core.mail": Module(send_mail=lambda *mail: shop.note("decline mailed", mail)),
+        "django.core.mail": Module(
+            send_mail=lambda *mail, connection: shop.note("decline mailed", mail), get_connection=lambda timeout: None
+        ),
         "shop.models": Module(Invoice=Module(objects=_QuerySet(shop))),
     }
 

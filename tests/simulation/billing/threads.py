@@ -75,7 +75,7 @@ def simulated_threads() -> Iterator[None]:
     with (
         mock.patch.object(waiters.ThreadWaiter, "wait_for", _wait_for),
         mock.patch.object(waiters, "_blocked_loop_reported", True),
-        mock.patch("tenure.jobs.submission.threading", SimpleNamespace(Event=_Event)),
+        mock.patch("tenure.jobs.adding.threading", SimpleNamespace(Event=_Event)),
         mock.patch.object(JobStorage, "sleep", _sleep),
         mock.patch.object(CallLoop, "on_thread", property(lambda loop: loop.thread and getcurrent().parent is None)),
     ):

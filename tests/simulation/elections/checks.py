@@ -153,6 +153,7 @@ class Judge:
             self._not_resumed(),
             self._crowded_out(),
             self._noticed_late(),
+            self._forgotten(),
             self._unnoticed(),
             self._unpaged(),
             self._unreported(),
@@ -295,8 +296,20 @@ class Judge:
                 continue
             self._counts["checks that work resumes after a shared outage"] += 1
             able = [replica for replica in self._replicas if after.conditions[replica] is Condition.HEALTHY]
-            for name in {each.name for each in failed}.intersection(self._undone(able, outage.ended, due)):
-                yield f"the outage ended at {outage.ended:.0f} s, but {name} has not run again by {due:.0f} s"
+            for name in sorted({each.name for each in failed}):
+                by = due
+                if script.kind == "supervisor" and script.is_blocking and fault in SLOW_ERRORS:
+                    by += max(0.0, self._thread_returns_at(name, able, failed) - ended)
+                if name in self._undone(able, outage.ended, by):
+                    yield f"the outage ended at {outage.ended:.0f} s, but {name} has not run again by {by:.0f} s"
+
+    def _thread_returns_at(self, name: str, replicas: Sequence[int], failed: Sequence[Entry]) -> float:
+        """Return when one of these replicas can first take a key again, if its timed-out calls block all of them."""
+        prefixes = tuple(f"replica-{replica}:" for replica in replicas)
+        began = {each.worker: each.at for each in failed if each.name == name and each.worker.startswith(prefixes)}
+        if len(began) < sum(self.script.workers[replica] for replica in replicas):
+            return 0.0
+        return min(began.values()) + self.script.slow_failure_s
 
     def _held_up_s(self, fault: Condition) -> float:
         """Return for how long a replica that stays broken may keep the work from one that has been repaired."""
@@ -379,27 +392,34 @@ class Judge:
         hidden_s = HEALTH_EVERY_S if sum(script.workers) == 1 else 0.0
         if self._faults.intersection((*HUNG, *SLOW_ERRORS)):
             # The time of a slow call is lost if its worker is replaced before the call has failed or is late.
+            # ``_forgotten`` checks that a failure which has been reported is not.
             hidden_s = self._unnoticed_s
         for now, problems in self.health:
             since = now - self._unnoticed_s
             if any(0 <= now - each.at < hidden_s for each in script.restarts) or self._is_refilling(since, now):
                 continue
-            if since >= 0 and not self._is_backend_down(since, now) and not self._has_lost_its_errors(now):
+            if since >= 0 and not self._is_backend_down(since, now):
                 # After a repair, health may turn green just before the next call ends.
                 for name in self._undone(self._replicas, since, now + RESUMING_S + script.call_s):
                     self._counts["checks that undone work is reported"] += 1
                     if not problems:
                         yield f"health is green at {now:.0f} s, although {name} is not being done"
 
-    def _has_lost_its_errors(self, now: float) -> bool:
-        """A supervisor's errors end with its process. docs/failing-work.md allows a minute to notice the crashes."""
-        if self.script.kind != "supervisor":
-            return False
-        return any(
-            0 <= now - after.began <= RETRY_S + HEALTH_EVERY_S
-            and (Condition.RAISES, Condition.CRASHES) in zip(before.conditions, after.conditions, strict=True)
-            for before, after in pairwise(self.script.phases)
-        )
+    def _forgotten(self) -> Iterator[str]:
+        """Once a key that times out everywhere has been reported, no restart makes the health check pass."""
+        script = self.script
+        if script.kind != "supervisor" or not script.has_timeout:
+            return
+        for phase in script.phases:
+            if not phase.is_shared_outage or phase.conditions[0] not in HUNG:
+                continue
+            during = [each for each in self.health if phase.began < each.at < phase.ended]
+            reported_at = min((each.at for each in during if "has failed or hung" in str(each)), default=math.inf)
+            for now, problems in during:
+                if now > reported_at and not self._is_backend_down(reported_at - RECONNECTING_S, now):
+                    self._counts["checks that a restart does not hide a hung key"] += 1
+                    if not problems:
+                        yield f"health is green at {now:.0f} s, although a key has hung since {reported_at:.0f} s"
 
     def _is_refilling(self, since: float, until: float) -> bool:
         """When one slot of a group recovers from a shared outage, the failures in the other are counted afresh."""

@@ -9,6 +9,7 @@ import pytest
 
 from tests.simulation.elections.checks import GREEN, SPREAD, Judge
 from tests.simulation.elections.incidents import BEFORE_S, healthy, with_outage, with_release
+from tests.simulation.elections.run import play
 from tests.simulation.elections.script import BAD_KEY, Condition, Script, phases_of
 from tests.simulation.elections.world import World
 
@@ -71,6 +72,15 @@ def test_key_that_has_failed_everywhere_leaves_the_only_replica_in_which_it_stil
         assert any(began < at < ended for at in served_at)
 
 
+@pytest.mark.parametrize("seed", range(3))
+def test_key_that_has_kept_failing_leaves_a_new_process_after_one_slow_error(seed: int) -> None:
+    """Workers that are restarted often may never see a second error."""
+    service = replace(healthy("supervisor", (1, 1)), keys=1, pause_s=60, has_timeout=False, slow_failure_s=60)
+    script = with_release(with_outage(service, Condition.RAISES_SLOWLY, 600), at=400, interval_s=0)
+    first, second, *_ = (each.worker for each in played(script, seed).entries if each.at > 400)
+    assert first != second
+
+
 @pytest.mark.shows("O8")
 def test_outages_of_the_store_do_not_count_as_crashes_in_a_later_release() -> None:
     service = replace(healthy("supervisor", (1, 1, 1), 60), keys=6, backend_outages=((40, 70), (130, 160)))
@@ -90,3 +100,8 @@ def test_keys_are_spread_again_after_every_call_has_hung() -> None:
 def test_pause_after_a_rare_error_stays_short() -> None:
     judge = played(replace(healthy("plain", (1,), 30 * 60), error_every_s=240))
     assert max(after - before for before, after in pairwise(successes(judge))) < 10
+
+
+def test_key_resumes_once_a_repaired_replica_has_its_thread_back() -> None:
+    """Calls that outlast their timeout block one key in every process, and the broken one is the first to be free."""
+    assert play("endless", 765704826)["checks that work resumes after a shared outage"]

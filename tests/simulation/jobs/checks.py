@@ -189,6 +189,10 @@ class Observer:
                 gave_up = run.attempts >= self._application.specs[name].options.get("max_attempts", math.inf)
                 if run.doubt is not None and (run.doubt.step in MAY_NEED_OPERATOR or gave_up):
                     await resolve_truthfully(self._world, self._coordinator, run)
+        elif "--only skipped" in problem.message and (spec := self._application.specs[name]).is_schedule:
+            if spec.options.get("catch_up") != "all":
+                self.stuck.append(f"{name} asks for an operator, although its next run makes up for a lost one")
+            await jobs.dismiss_skipped(name)
         elif problem.kind == "failed":
             for run in await jobs.runs(name, state="failed"):
                 if NOT_STORED in str(run.error):

@@ -39,10 +39,11 @@ async def _submit(world: World, job: AsyncJob, id: str) -> None:
     process: Any = asyncio.get_running_loop()
     timeline, draw, run = world.timeline, process.random, (job.name, id)
     began, when = timeline.now, _choose_delay(world, run) if world.application.specs[job.name].delays else {}
+    args = world.application.specs[job.name].args_of(id)
     while timeline.now < began + RESUBMIT_S and not world.calm:
         with contextlib.suppress(CoordinationError):
             try:
-                await (job.run(id) if draw.random() < 0.15 and not when else job.submit(id, **when))
+                await (job.run(id, *args) if draw.random() < 0.15 and not when else job.submit(id, *args, **when))
             finally:
                 if timeline.now > began + world.application.retention_s:
                     world.forgotten.add(run)

@@ -1,4 +1,4 @@
-"""Checks that a job's delay, concurrency and timeout limits hold whenever its function or a step starts."""
+"""Checks that a job's delay, concurrency, resources and timeout hold whenever its function or a step starts."""
 
 from __future__ import annotations
 
@@ -32,6 +32,7 @@ class Limits:
         self.due: dict[tuple[str, str], float] = {}
         self.undisturbed = False
         self._running: defaultdict[str, list[AsyncRun]] = defaultdict(list)
+        self._holders: defaultdict[str, list[AsyncRun]] = defaultdict(list)
         self._began: dict[AsyncRun, float] = {}
         self._retry_at: dict[tuple[str, str], float] = {}
 
@@ -41,9 +42,13 @@ class Limits:
         process: Any = asyncio.get_running_loop()
         now, name = self._timeline.now, f"{job} in {process.name}"
         running = self._running[name]
-        width = (
-            1 if "every" in options or "resources" in options else options.get("concurrency", JobSettings.concurrency)
-        )
+        resources = options.get("resources", [])
+        is_serial = "every" in options or (resources and not callable(resources))
+        width = 1 if is_serial else options.get("concurrency", JobSettings.concurrency)
+        names = resources(*run.args) if callable(resources) else resources
+        for resource in names:
+            self._check_is_free(resource, run)
+            self._holders[resource].append(run)
         if now < (due := self.due.get((job, run.id), 0.0)) - MARGIN_S:
             self.violations.append(f"{name} has begun {run.id} at {now:.1f}, before it was due at {due:.1f}")
         if process.name.startswith("work") and sum(each.lease.confidence != "lost" for each in running) >= width:
@@ -57,6 +62,16 @@ class Limits:
             yield
         finally:
             running.remove(run)
+            for resource in names:
+                self._holders[resource].remove(run)
+
+    def _check_is_free(self, resource: str, run: AsyncRun) -> None:
+        """A call that has lost its lease, as a frozen or dead one does, is left to the fencing token."""
+        for other in self._holders[resource]:
+            if "lost" not in (other.lease.confidence, run.lease.confidence):
+                self.violations.append(
+                    f"{run.lease.name} overlaps with {other.lease.name} on {resource} at {self._timeline.now:.1f}"
+                )
 
     def call_begins(self, options: Mapping[str, Any], run: AsyncRun) -> None:
         age_s = self._timeline.now - self._began[run]

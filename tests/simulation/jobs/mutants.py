@@ -12,7 +12,7 @@ from tenure.jobs.attempt.claim import Claim, Worker
 from tenure.jobs.attempt.invocation import Invocation
 from tenure.jobs.attempt.step_table import StepTransaction
 from tenure.jobs.attempt.steps import Steps, _Call
-from tenure.jobs.execution import ticker
+from tenure.jobs.execution import resources, ticker
 from tenure.jobs.execution.slots import Slots
 from tenure.jobs.model import incidents, states
 from tenure.jobs.model.placeholder import MissingResult
@@ -22,12 +22,14 @@ from tenure.jobs.sweep import _Parents
 from tenure.jobs.transactions.outbox import OutboxMover
 from tenure.jobs.worker import served
 from tenure.jobs.worker.dispatcher import JobDispatcher
+from tenure.jobs.worker.lines import Lines
 from tests.simulation.jobs import scripts
 from tests.simulation.jobs.run import run
 from tests.simulation.jobs.transactions import TransactionWorld
 from tests.simulation.jobs.world import World
 from tests.simulation.mutant import LIVENESS, SAFETY, Mutant, patched
 
+_names_of = resources._names_of
 _decide, _attempt_failed = ticker.decide, states.attempt_failed
 _lock_row, _time_left = StepTransaction._lock_row, Invocation.time_left
 
@@ -132,6 +134,17 @@ MUTANTS = {
     "a run that was claimed ahead starts at once": Mutant(
         patched(served, "Slots", _too_many_slots), _serving("paced"), SAFETY + "runs in progress"
     ),
+    "a run holds only its first resource": Mutant(
+        patched(resources, "_names_of", lambda *args: _names_of(*args)[:1]),
+        _serving("exports"),
+        SAFETY + "overlaps",
+    ),
+    "only the worker that has postponed a run starts it": Mutant(
+        patched(Lines, "list_if_due", lambda _: None),
+        _serving("exports", "kills", "deployment"),
+        LIVENESS + "is (not finished|stuck)",
+        seed=3,
+    ),
     "retry_after is ignored": Mutant(
         patched(states, "attempt_failed", lambda *args: _attempt_failed(*args[:6])),
         _serving("paced", "service errors", faults_s=8),
@@ -154,7 +167,7 @@ MUTANTS = {
         seed=1,
     ),
     "a missing result becomes None": Mutant(
-        patched(MissingResult, "permanent", lambda step, description: None),
+        patched(MissingResult, "permanent", lambda absence: None),
         _serving("receipts", "service errors", faults_s=8),
         SAFETY + "not the result",
         seed=1,

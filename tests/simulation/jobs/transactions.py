@@ -137,6 +137,8 @@ class OutboxStore(SimulatedStore):
         self._runs[key] = f"job/run/{job}/{id}"
         self._log.append(_Change(self._timeline.now, key, None, True))
         self._rows[key] = _Row(Document(key, value.encode(), holder=job), self.machine.wall())
+
+    def wake(self, timeout: float) -> None:
         self._notify(self._waiting.newest(OUTBOX_LIST, 0, self._timeline.now), WAITING_LIST, OUTBOX_LIST)
 
     def insertion(self, job: str, values: Sequence[str]) -> tuple[str, ...]:
@@ -154,6 +156,10 @@ class OutboxStore(SimulatedStore):
             if key.startswith(OUTBOX)
         )
         return [row for row in rows if row.id > after][:limit]
+
+    def rows_with(self, job: str, text: str, limit: int, timeout: float) -> list[OutboxRow]:
+        rows = self.rows(0, len(self._rows), timeout)
+        return [row for row in rows if row.job == job and text.encode() in row.value][:limit]
 
     def delete(self, ids: Sequence[int], epoch: str, timeout: float) -> None:
         if epoch != self._info.epoch:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 from collections import Counter
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field, replace
@@ -67,6 +68,9 @@ class Spec:
         """The schedule's interval in seconds, or 0 if there is no schedule."""
         return int(self.options.get("every", 0))
 
+    def args_of(self, id: str) -> tuple[str, ...]:
+        return (id,) if callable(self.options.get("resources")) else ()
+
     @property
     def is_schedule(self) -> bool:
         return not self.steps and not self.children
@@ -87,6 +91,19 @@ def split(specs: dict[str, Spec]) -> dict[str, Spec]:
 def root_of(name: str, id: str) -> tuple[str, str]:
     """Return the job and id of a run's parent, or its own if it has none."""
     return (name.removesuffix(CHILD), id.rpartition(":")[0]) if name.endswith(CHILD) else (name, id)
+
+
+def resources_of(id: str) -> list[str]:
+    """Draw a run's names from its id. Some runs have none or several, and other jobs hold the ledger too."""
+    choices: tuple[list[str], ...] = (
+        ["customer/1"],
+        ["customer/1"],
+        ["customer/2"],
+        ["customer/1", "customer/2"],
+        ["customer/2", "ledger"],
+        [],
+    )
+    return random.Random(id).choice(choices)
 
 
 JOBS = {
@@ -114,6 +131,8 @@ JOBS = {
     "imports": Spec(("keyed object", "plain"), 6, {"concurrency": 3, "timeout": 4}, CallFaults(True, True, True)),
     "receipts": Spec(("plain object", "brief object", "keyed")),
     "dunning": Spec(("plain", "keyed"), 4, {"every": 10, "catch_up": "all"}),
+    "exports": Spec(("keyed", "plain"), options={"resources": resources_of, "concurrency": 2}),
+    "syncs": Spec(("patient",), 0, {"resources": resources_of, "timeout": 4}, CallFaults(True, True, True)),
     "reminders": Spec(("plain",), delays=True),
 }
 
@@ -177,7 +196,7 @@ class Application:
                 await asyncio.sleep(process.random.choice((0.005, 0.005, 0.5)))
                 yield (f"{run.id}:{number}",)
 
-        async def function(run: AsyncRun) -> None:
+        async def function(run: AsyncRun, *args: str) -> None:
             self._began(name, run.id)
             with self.limits.function(name, spec.options, run):
                 if child is not None:

@@ -89,7 +89,7 @@ class World:
         self.network, self.service = Network(timeline), Service(timeline)
         self.server = SimulatedStore(self.network) if backend == "store" else SimulatedNode(self.network)
         names = list(jobs) or draw.sample(sorted(JOBS), draw.choice((1, 2, 3)))
-        if "billing" in names and "booking" not in names and not jobs:
+        if {"billing", "exports"} & {*names} and "booking" not in names and not jobs:
             names.append("booking")
         self.application = Application(timeline, self.service, names, draw.choice((60.0, 7 * DAY_S, 7 * DAY_S)))
         self.application.limits.undisturbed = fault == "common" and {*self.common} <= {"service errors", "deployment"}

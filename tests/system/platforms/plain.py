@@ -18,7 +18,7 @@ from tests.system.platforms.shell import wait
 from tests.system.platforms.systemd import Machines
 from tests.system.year.datacenter import Halted
 
-VARIABLES = typed("docs/guide.md", "export $(cat /etc/shop/shop.env)").splitlines()[0]
+VARIABLES = typed("docs/guide.md", "set -a; . /etc/shop/shop.env").splitlines()[0]
 RELEASE = typed("docs/guide.md", "/opt/shop systemctl restart shop")
 RESTART = RELEASE.partition("\n")[2]
 # How long an incident is watched for a check that passes too early.

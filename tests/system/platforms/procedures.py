@@ -50,7 +50,7 @@ def install(site: Site) -> None:
     """Paste all the guide's blocks at once, on the first machine long before the others."""
     site.shell.inside("my-shop").run(typed("docs/guide.md", "> password.env"))
     first, *others = [site.add() for _ in range(3)]
-    status = typed("docs/guide.md", "export $(cat /etc/shop/shop.env)")
+    status = typed("docs/guide.md", "set -a; . /etc/shop/shop.env")
     # A terminal goes on after a command has failed.
     pasted = f"set +e\n{INSTALL}\n{status}\n{SAVE_ID}"
     began = time.time()
@@ -178,16 +178,16 @@ def _runs(site: Site, host: str, state: str) -> list[int]:
 
 def _resolve_doubts(site: Site, host: str) -> bool:
     """Decide each run in doubt from the records of the services. Return whether no problem is left."""
-    resolve = mentioned(FAILOVERS, "tenure jobs resolve JOB ID --done")
+    resolve = mentioned(FAILOVERS, "tenure jobs resolve JOB ID --done --result JSON")
     for order in _runs(site, host, "in_doubt"):
         shown = site.output(host, f"tenure jobs show orders order-{order}")
         (step,) = re.findall(rf"^orders +order-{order} +({'|'.join(STEPS)}) ", shown, re.MULTILINE)
         if not site.orders.unfinished([order]):
             command = mentioned(FAILOVERS, "tenure jobs cancel JOB ID")
         elif order in site.orders.done(step):
-            command = resolve
+            command = resolve.replace("JSON", "null")
         else:
-            command = resolve.replace("--done", "--not-done")
+            command = resolve.replace("--done --result JSON", "--not-done")
         command = command.replace("JOB ID", f"orders order-{order}")
         print_line(f"    in doubt at the step {step}: {command}")
         site.run(host, command)

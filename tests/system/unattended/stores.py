@@ -137,7 +137,7 @@ class Redis:
 
     def __init__(self, stack: ExitStack, options: argparse.Namespace, directory: Path) -> None:
         self._primary, self._replica, self._sentinel = stack.enter_context(watched())
-        self.url = f"{sentinel_url(self._sentinel)}?grace={options.lease}"
+        self.url = f"{sentinel_url(self._sentinel)}?grace={options.lease}&durability=memory"
 
     def faults(self) -> dict[str, Fault]:
         return {"restart from an older snapshot": self._restart, "failover to a replica that lags": self._fail_over}

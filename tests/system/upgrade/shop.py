@@ -35,7 +35,7 @@ class Shop:
         self._replica = replica
         self._release = release
         self._journal = os.open(journal, os.O_WRONLY | os.O_APPEND)
-        self._url = os.environ.get("TENURE_CONNECT")
+        self._url = os.environ.get("TENURE_CONNECT", "")
         # Each process has a new name, like a pod of a Deployment. A replica that crashed twice would back off.
         node_id = f"{replica}-{os.getpid()}"
         self._coordinator = tenure.connect(node_id=node_id) if self._url else tenure.join(node_id=node_id)
@@ -93,7 +93,7 @@ class Shop:
     def _place_order(self) -> None:
         # All replicas submit the same ids, and only the first submission of each counts.
         order = int(time.time())
-        if self._url:
+        if self._url.startswith("postgresql:"):
             with psycopg.connect(self._url) as database:
                 self._orders.submit(order, PRICE, connection=database)
         else:

@@ -176,7 +176,7 @@ class Trial:
     def _check_both_releases(self) -> None:
         """Check what needs both releases to be running."""
         releases = (self._old, self._new)
-        self._say("checking that each release finishes the other's runs, and reads its reports")
+        self._say("checking that each release finishes the other's runs, and reports its failing leader")
         runs = {f"{release.label}-{len(self._entries)}": release for release in releases}
         for run, release in runs.items():
             self._command(release, "jobs", "submit", "handovers", run)
@@ -191,12 +191,16 @@ class Trial:
 
     def _unseen_by(self, release: Release, runs: list[str]) -> Iterator[str]:
         elections = {each["name"]: each for each in self._command(release, "elections")["elections"]}
-        for name, replica in self._replicas.items():
-            if f"in process {replica.process.pid}" not in str(elections.get(f"broken-{name}")):
-                yield f"elections lacks the error of replica {name} ({replica.release.label})"
-        expected = {f"broken-{name}" for name in REPLICAS}
         problems = self._command(release, "health")["problems"]
-        yield from (f"health lacks {subject}" for subject in expected - {each["subject"] for each in problems})
+        failing = {each["subject"]: each["message"] for each in problems if each["kind"] == "failing"}
+        for name, replica in self._replicas.items():
+            # The replica's previous process has left a similar error, which the other release may have written.
+            error = f"in process {replica.process.pid}"
+            if error not in str(elections.get(f"broken-{name}")):
+                yield f"elections lacks the error of replica {name} ({replica.release.label})"
+            if error not in failing.get(f"broken-{name}", ""):
+                yield f"health lacks the failing leader of replica {name} ({replica.release.label})"
+        expected = {f"broken-{name}" for name in REPLICAS}
         yield from (f"health reports {each}" for each in problems if each["subject"] not in expected)
         done = {each["id"] for each in self._command(release, "jobs", "list", "handovers", "--state=done")["runs"]}
         yield from (f"jobs list lacks {run}" for run in runs if run not in done)
@@ -207,7 +211,14 @@ class Trial:
         done = subprocess.run(
             command, cwd=self._directory, env=environment, capture_output=True, text=True, check=False
         )
-        # The status of the health check is 1, because each replica has a leader that is broken on purpose.
-        if done.returncode not in ((0, 1) if arguments == ("health",) else (0,)) or not done.stdout:
-            raise Failure(f"'tenure {' '.join(arguments)}' of the {release.label} release has failed: {done.stderr}")
-        return json.loads(done.stdout)
+        what = f"'tenure {' '.join(arguments)}' of the {release.label} release"
+        if not done.stdout:
+            raise Failure(f"{what} has failed: {done.stderr}")
+        output = json.loads(done.stdout)
+        allowed = {0}
+        if arguments == ("health",):
+            has_failing_leader = any(each["kind"] == "failing" for each in output["problems"])
+            allowed = {1} if has_failing_leader else {0, 1}
+        if done.returncode not in allowed:
+            raise Failure(f"{what} has exited with status {done.returncode}: {done.stdout}{done.stderr}")
+        return output

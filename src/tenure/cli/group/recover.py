@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import os
-import shlex
 from dataclasses import replace as changed
 from typing import TYPE_CHECKING, Any
 
@@ -23,7 +22,8 @@ from tenure.cluster.platform.files import (
     resolved_path,
 )
 from tenure.runtime.errors import UsageError
-from tenure.runtime.text import program
+from tenure.runtime.text import program, shell_word
+from tenure.runtime.unexpanded import literal_path
 
 if TYPE_CHECKING:
     from tenure.cluster.recovery.backup import NewGroupState
@@ -83,7 +83,7 @@ OPTIONS = (
     Option(
         "--save",
         "write a backup of this node's data, to restore on the other nodes of the new group",
-        str,
+        literal_path,
         metavar="FILE",
     ),
     Option("--yes", "perform the recovery, and accept losing writes that no survivor received"),
@@ -219,8 +219,8 @@ def _report(args: argparse.Namespace, survivor: SurvivingData, state: NewGroupSt
             # Every node must use the same --longest-lease, because the new cluster id is derived from it.
             longest = f" --longest-lease {args.longest_lease}" if args.longest_lease else ""
             emit(
-                f"next            for each other member, run '{program()} snapshot restore {shlex.quote(args.save)} "
-                f"--listen ADDRESS --peers {','.join(report['members'])}{longest}' with its --data-dir, "
+                f"next            for each other member, run '{program()} snapshot restore {shell_word(args.save)} "
+                f"--listen ADDRESS --peers {shell_word(','.join(report['members']))}{longest}' with its --data-dir, "
                 "then start all nodes\n"
             )
     else:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from tenure.cli.group.access import direct_access
 from tenure.cli.output import duration, emit, emit_json, printable, table
 from tenure.runtime.errors import CoordinationError, UsageError
-from tenure.runtime.text import program
+from tenure.runtime.text import program, shell_word
 
 if TYPE_CHECKING:
     from tenure.cluster.recovery.recover import Recovery, Survivors
@@ -129,5 +129,6 @@ async def _recover(
                 say("progress", f"{report.address} is a member again")
     say("members", ", ".join(sorted(members)))
     for address in sorted({*survivors.members, *not_added} - set(members)):
-        say("next", f"start {address} or a replacement, and run: {program()} members add {address} --connect {leader}")
+        command = f"{program()} members add {shell_word(address)} --connect {shell_word(leader)}"
+        say("next", f"start {address} or a replacement, and run: {command}")
     return {**result, "members": sorted(members), "not_added": not_added}

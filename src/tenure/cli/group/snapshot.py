@@ -20,7 +20,8 @@ from tenure.cli.group.access import open_group
 from tenure.cli.group.owner import acting_as, owner_of
 from tenure.cli.output import duration, emit, emit_json
 from tenure.runtime.errors import UsageError
-from tenure.runtime.text import program
+from tenure.runtime.text import program, shell_word
+from tenure.runtime.unexpanded import literal_path
 
 if TYPE_CHECKING:
     from tenure.cluster.platform.env import RealEnv
@@ -39,7 +40,7 @@ GROUP: tuple[Option, ...] = (
     ),
     Option("--peers", "comma-separated addresses of all nodes in the new group", addresses, (), metavar="LIST"),
     Option("--single", "create a single-node group"),
-    Option("--data-dir", "the node's data directory (default: ./tenure-data/ADDRESS)", str, metavar="DIR"),
+    Option("--data-dir", "the node's data directory (default: ./tenure-data/ADDRESS)", literal_path, metavar="DIR"),
     Option(
         "--longest-lease",
         "the longest lease time that may still be in use, in seconds (default: the longest ever used)",
@@ -107,8 +108,16 @@ def emit_new_group(described: dict[str, Any]) -> None:
     )
 
 
+def _file_path(text: str) -> str:
+    try:
+        return literal_path(text)
+    except UsageError as error:
+        # argparse would replace the message of a ValueError.
+        raise argparse.ArgumentTypeError(str(error)) from None
+
+
 def _declare_file(parser: Parser) -> None:
-    parser.add_argument("file", metavar="FILE", help="path of the backup file")
+    parser.add_argument("file", metavar="FILE", type=_file_path, help="path of the backup file")
 
 
 def _read(path: str) -> tuple[Backup, int]:
@@ -225,7 +234,8 @@ def _restore_for_recovery(args: argparse.Namespace) -> int:
     state = replace(state, cluster_id=load(backup.state, args.file).cluster_id or state.cluster_id)
     with disk_env() as env, acting_as(owner_of(directory)):
         directories.write_directory(env, directory, state)
-    following = f"start all replicas, then run: {program()} recover --discover {','.join(args.discover)} --yes"
+    discover = shell_word(",".join(args.discover))
+    following = f"start all replicas, then run: {program()} recover --discover {discover} --yes"
     if args.json:
         emit_json({"data_dir": directory, "next": following})
     else:

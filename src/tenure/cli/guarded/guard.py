@@ -149,6 +149,14 @@ def descendant_groups(*, recursive: bool = True, skip_session: int | None = None
     return set(groups) - {os.getpgrp()}
 
 
+def topmost(processes: dict[int, int]) -> int:
+    """Choose one of this process's descendants, and prefer a child of its own to that child's short-lived children.
+
+    The lowest PID would not do, because PIDs wrap around.
+    """
+    return min(processes.keys() & descendants(os.getpid(), recursive=False) or processes)
+
+
 def is_unkillable(process: int) -> bool:
     """Return whether a process is running, and this one lacks the permission to signal it."""
     try:
@@ -519,7 +527,7 @@ class Guard:
             return True  # What remains may be another user's daemon, which would never exit.
         members = running(self.pid)
         if members and not self._survivor:
-            self._survivor = min(members)
+            self._survivor = topmost(members)
             self.report(f"survived {self._survivor}")
         # Without a usable /proc, the remaining process may be a zombie that never goes away, so give up.
         return members is None or (not members and proc_hides_processes()) or now >= self.state.deadline

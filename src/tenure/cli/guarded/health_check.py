@@ -41,7 +41,11 @@ def _read_shell_command(text: str) -> str:
 
 
 HEALTH_CMD: Final = Option(
-    "--health-cmd", "a shell command that exits with 0 while COMMAND is healthy", _read_shell_command, metavar="CHECK"
+    "--health-cmd",
+    "a shell command that exits with 0 while COMMAND is healthy",
+    _read_shell_command,
+    metavar="CHECK",
+    is_for_shell=True,
 )
 _TUNING: Final = (
     Option("--health-interval", "seconds before each check", seconds(SHORTEST_S, LONGEST_S), 10.0, metavar="S"),

@@ -5,12 +5,14 @@ from __future__ import annotations
 import argparse
 import asyncio
 import logging
+import time
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from tenure._options import Parser, open_coordinator_async
 from tenure._settings import CLIENT, Option, seconds
 from tenure.cli.guarded.candidacy import Candidacy
+from tenure.cli.guarded.cron import claim_minute, claims_key
 from tenure.cli.guarded.guarded_command import GuardedCommand
 from tenure.cli.guarded.options import (
     ELECTION,
@@ -28,7 +30,6 @@ from tenure.cli.output import printable
 from tenure.core.limits import LEASE_MAX_MS, RENEWED_LEASE_S, WAIT_MAX_S
 from tenure.core.values import Outcome
 from tenure.runtime.errors import CoordinationError, UsageError
-from tenure.runtime.text import program
 
 if TYPE_CHECKING:
     from tenure._coordinator import AsyncCoordinator
@@ -49,6 +50,10 @@ SIGINT, SIGQUIT, SIGUSR1, SIGUSR2 and SIGWINCH are forwarded to COMMAND. SIGTERM
 forwarded to COMMAND and its children, followed by SIGKILL after --grace seconds. For a worker that
 shuts down its own children, such as Celery, pass --signal-command-only.
 
+With --cron, only the first process to ask for NAME in each minute goes on, and the others exit
+silently with 0. Use it in a crontab that is the same on several machines. Put a whole pipeline
+inside COMMAND, because the shell runs whatever follows a | on every machine.
+
 With --strategy, a free lease goes to the best process that is waiting for it, instead of the first.
 With --preempt-after, COMMAND is also stopped as if by SIGTERM when a better process has been
 waiting for that long. Use these with --wait.
@@ -56,6 +61,7 @@ waiting for that long. Use these with --wait.
 This command is provisional, so a minor release of tenure may change it.
 
 exit status: that of COMMAND (128 + n if it was killed by signal n), or:
+  0          with --cron, another process was the first in this minute
   1          COMMAND exited with 0, but the lease was lost
   2          usage error
   69         the backend is unavailable
@@ -64,29 +70,27 @@ exit status: that of COMMAND (128 + n if it was killed by signal n), or:
 """
 EXAMPLE = """
 examples:
-  {prog} lock nightly --connect 127.0.0.1:7101 --min-lease-time 60 -- date   # for cron on several machines
-  {prog} lock nightly --connect 127.0.0.1:7101 --wait 600 -- sh -c 'echo "I run with token $TENURE_TOKEN"'
+  {prog} lock nightly --connect 127.0.0.1:7101 --cron -- date   # for cron on several machines
+  {prog} lock deploy --connect 127.0.0.1:7101 --wait 600 -- sh -c 'echo "I run with token $TENURE_TOKEN"'
   {prog} lock consumer --connect 127.0.0.1:7101 --wait 600 --strategy ranked --rank 1 --preempt-after 30 -- date
 """
 
-
-def _wait(text: str) -> float:
-    if text == "forever":
-        raise UsageError(
-            "it must be a number of seconds, not 'forever'",
-            f"to keep a daemon running on one replica, write run NAME -- COMMAND instead; see '{program()} run --help'",
-        )
-    return seconds(0, WAIT_MAX_S)(text)
-
+# Nothing repeats a cron job that was terminated, so its lease should outlast a restart of the backend.
+CRON_LEASE_S = 60.0
+# The time that a waiter needs to take a lease after it has seen it expire.
+TAKEOVER_S = 5.0
 
 OPTIONS = (
     *CLIENT,
     replace(
         LEASE_TIME,
-        help=f"{LEASE_TIME.help}; by default {RENEWED_LEASE_S:g}, or --min-lease-time if that is longer",
+        help=f"{LEASE_TIME.help}; by default {RENEWED_LEASE_S:g} ({CRON_LEASE_S:g} with --cron), "
+        "or --min-lease-time if that is longer",
         default=None,
     ),
-    Option("--wait", "seconds to wait for the lease; 0 means a single attempt", _wait, 0.0, metavar="S"),
+    Option(
+        "--wait", "seconds to wait for the lease; 0 means a single attempt", seconds(0, WAIT_MAX_S), 0.0, metavar="S"
+    ),
     Option(
         "--min-lease-time",
         "keep the lease for at least this many seconds, even if COMMAND exits earlier",
@@ -94,6 +98,7 @@ OPTIONS = (
         0.0,
         metavar="S",
     ),
+    Option("--cron", "run COMMAND only if no other process has asked for NAME in this minute"),
     *ELECTION,
     GRACE,
     KEEP_DAEMONS,
@@ -115,7 +120,7 @@ def execute(args: argparse.Namespace) -> int:
     logging.getLogger(long_waits.__name__).setLevel(logging.INFO)
     preference = read_election(args, "lock")
     if args.lease_time is None:
-        args.lease_time = max(RENEWED_LEASE_S, args.min_lease_time)
+        args.lease_time = max(CRON_LEASE_S if args.cron else RENEWED_LEASE_S, args.min_lease_time)
     if args.min_lease_time > args.lease_time:
         raise UsageError(
             f"--min-lease-time {args.min_lease_time:g} is longer than --lease-time {args.lease_time:g}",
@@ -125,14 +130,27 @@ def execute(args: argparse.Namespace) -> int:
 
 
 async def _lock(args: argparse.Namespace, preference: Preference) -> int:
+    # Read the clock first, because connecting can take until the next minute.
+    started = time.time()
     signals = listen(TASK_SIGNALS)
     coordinator = await until_signal(open_coordinator_async(args), signals)
     try:
+        if args.cron:
+            is_first = await until_signal(claim_minute(coordinator.records, claims_key(args.name), started), signals)
+            if not is_first:
+                return 0
         candidacy = Candidacy(coordinator, args, preference)
         if preference.preempt_after is not None:
             # A command that can yield to a better candidate can also yield at an operator's request.
             candidacy.publish(fills_all_slots=False)
         lease = await until_signal(_acquire(coordinator, candidacy, args), signals)
+        if lease is None and (watch_s := await until_signal(_watch_needed_s(coordinator, args.name), signals)):
+            if not args.cron:
+                problem = f"lease {args.name!r} was not acquired: its holder seems to have stopped renewing it"
+                hint = f"pass --wait {watch_s:.0f} to confirm that, because this machine's clock may be ahead"
+                return report_problem(problem, hint, EXIT_NOT_GRANTED)
+            # The minute is claimed, so waiting cannot repeat another machine's run.
+            lease = await until_signal(candidacy.acquire(watch_s, args.min_lease_time), signals)
         if lease is None:
             return await _refused(coordinator, args)
         return await run_under_lease(candidacy, lease, GuardedCommand(task_options(args)), signals)
@@ -148,6 +166,16 @@ async def _acquire(coordinator: AsyncCoordinator, candidacy: Candidacy, args: ar
         return await candidacy.acquire(args.wait, args.min_lease_time)
     finally:
         long_waits.end(candidacy)
+
+
+async def _watch_needed_s(coordinator: AsyncCoordinator, name: str) -> float:
+    requests = coordinator._requests("lock")
+    try:
+        seconds = await requests.backend.watch_needed_s(name.encode(), requests.timeout_s, requests.wait)
+    except CoordinationError:
+        # The lease has been refused, and that is still the outcome.
+        return 0.0
+    return seconds and seconds + TAKEOVER_S
 
 
 async def _refused(coordinator: AsyncCoordinator, args: argparse.Namespace) -> int:

@@ -13,7 +13,7 @@ from tenure._coordinator import Coordinator
 from tenure._options import Parser, open_coordinator
 from tenure._settings import CLIENT, JSON
 from tenure.cli.health import countdown
-from tenure.cli.job_admin.job_runs import aware_time, confirm
+from tenure.cli.job_admin.job_runs import confirm
 from tenure.cli.output import emit, emit_json, printable
 from tenure.core.plain import plain
 from tenure.health.backend import utc
@@ -28,6 +28,7 @@ from tenure.jobs.admin.recovery import (
     suggested_time,
     summary,
 )
+from tenure.jobs.admin.typed_times import aware_time
 from tenure.jobs.model.incidents import Answer
 from tenure.jobs.storage import JobStorage
 from tenure.runtime.steps import without_loop

@@ -151,7 +151,7 @@ class ApiBase:
         if backend.loop.closing:
             raise closed_error(about)
         if timeout is None:
-            return backend, backend.timeout_s
+            return backend, backend.default_timeout_s()
         return backend, arguments.timeout_s(timeout)
 
     def _requests(self, about: str, timeout: object = None) -> Requests:

@@ -74,11 +74,11 @@ class BaseCoordinator(BlockingApi):
         self,
         name: str,
         *,
-        lease_time: arguments.Seconds = 60.0,
+        lease_time: arguments.Seconds = arguments.DEFAULT_LEASE_TIME,
         wait_time: arguments.Seconds = 0.0,
         max_leaders: int = 1,
         min_lease_time: arguments.Seconds = 0.0,
-        auto_extend: bool = False,
+        auto_extend: bool | None = None,
         metadata: Mapping[str, Any] | None = None,
         node_id: str | None = None,
         free_early: bool = True,
@@ -92,13 +92,14 @@ class BaseCoordinator(BlockingApi):
         Args:
             name: the key of the lease: 1 to 255 characters of ``A-Z a-z 0-9 _ - : . /``, beginning with a letter or
                 digit.
-            lease_time: how long the lease lasts once granted, in seconds (0.1 to 7 days).
+            lease_time: how long the lease lasts without a renewal, in seconds (0.1 to 7 days).
             wait_time: how long to wait for the lease, in seconds (0 to 30 days). With 0, only one attempt is made.
             max_leaders: how many holders may share the name (1 to 1024), each in its own slot. If clients pass
                 different values, the smallest applies.
             min_lease_time: seconds, 0 to ``lease_time``. Even if you release the lease earlier, it cannot be acquired
                 again until this long after it was granted.
-            auto_extend: renew the lease in the background until it is released or lost.
+            auto_extend: renew the lease in the background until it is released or lost. By default, it is renewed
+                unless you pass ``lease_time``.
             metadata: a JSON-serializable mapping of at most 4096 bytes, which ``leases`` reports.
             node_id: the holder's display name. Defaults to the coordinator's node id.
             free_early: if False, the lease is left to expire, instead of being freed immediately, when it is
@@ -140,11 +141,11 @@ class BaseCoordinator(BlockingApi):
         self,
         names: Iterable[str],
         *,
-        lease_time: arguments.Seconds = 60.0,
+        lease_time: arguments.Seconds = arguments.DEFAULT_LEASE_TIME,
         wait_time: arguments.Seconds = 0.0,
         max_leaders: int = 1,
         min_lease_time: arguments.Seconds = 0.0,
-        auto_extend: bool = False,
+        auto_extend: bool | None = None,
         metadata: Mapping[str, Any] | None = None,
         node_id: str | None = None,
         free_early: bool = True,
@@ -418,11 +419,11 @@ class AsyncBaseCoordinator(AsyncApi):
         self,
         name: str,
         *,
-        lease_time: arguments.Seconds = 60.0,
+        lease_time: arguments.Seconds = arguments.DEFAULT_LEASE_TIME,
         wait_time: arguments.Seconds = 0.0,
         max_leaders: int = 1,
         min_lease_time: arguments.Seconds = 0.0,
-        auto_extend: bool = False,
+        auto_extend: bool | None = None,
         metadata: Mapping[str, Any] | None = None,
         node_id: str | None = None,
         free_early: bool = True,
@@ -456,11 +457,11 @@ class AsyncBaseCoordinator(AsyncApi):
         self,
         names: Iterable[str],
         *,
-        lease_time: arguments.Seconds = 60.0,
+        lease_time: arguments.Seconds = arguments.DEFAULT_LEASE_TIME,
         wait_time: arguments.Seconds = 0.0,
         max_leaders: int = 1,
         min_lease_time: arguments.Seconds = 0.0,
-        auto_extend: bool = False,
+        auto_extend: bool | None = None,
         metadata: Mapping[str, Any] | None = None,
         node_id: str | None = None,
         free_early: bool = True,

@@ -93,7 +93,8 @@ def _warn_handle_dropped(state: LeaseState, _: object) -> None:
     if not state.reason and state.process is this_process():
         logger.warning(
             "lease.garbage_collected name=%s token=%d "
-            "hint=the lease was garbage-collected without a release, and is renewed until the coordinator closes",
+            "hint=the lease was garbage-collected without a release, and is renewed until the coordinator closes; "
+            "if it is meant to expire, pass lease_time",
             state.shown, state.token,
         )  # fmt: skip
 
@@ -242,6 +243,13 @@ def lost_during_work(lease: LeaseBase) -> LeaseLostError:
     )
 
 
+def _first_lost(leases: Sequence[LeaseBase]) -> LeaseBase | None:
+    for lease in leases:
+        if lease.lost.is_set():
+            return lease
+    return None
+
+
 def log_unconfirmed_release(lease: LeaseBase, failure: CoordinationError) -> None:
     """Log a release that failed.
 
@@ -276,6 +284,7 @@ class Block(ABC):
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         try:
+            lost = _first_lost(self._leases)
             if on_io_thread():
                 _exit_soon(self._leases, error)
             else:
@@ -286,6 +295,8 @@ class Block(ABC):
         except BaseException:
             _exit_soon(self._leases, error)
             raise
+        if lost is not None and error is None:
+            raise lost_during_work(lost)
 
 
 class AsyncBlock(ABC):
@@ -311,6 +322,7 @@ class AsyncBlock(ABC):
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         try:
+            lost = _first_lost(self._leases)
             if isinstance(error, GeneratorExit):
                 # A coroutine that is being closed must not await.
                 _exit_soon(self._leases, error)
@@ -322,16 +334,19 @@ class AsyncBlock(ABC):
         except BaseException:
             _exit_soon(self._leases, error)
             raise
+        if lost is not None and error is None:
+            raise lost_during_work(lost)
 
 
 class Lease(LeaseBase, Block):
     """A lease held by this process. Once it is released or lost it cannot be reused, so acquire a new one.
 
-    Keep a reference to the lease while your work runs. If a lease with ``auto_extend`` is garbage-collected without
+    Keep a reference to the lease while your work runs. If a lease that is being renewed is garbage-collected without
     being released, the client logs a warning and keeps renewing it, because the work may still be running.
 
-    ``with lease:`` raises ``LeaseLostError`` on entry if the lease has already ended. It always releases the lease on
-    exit, and never masks an exception from the block. On an I/O thread it does not wait for the release.
+    ``with lease:`` raises ``LeaseLostError`` on entry if the lease has already ended, and on exit if it was lost during
+    the block. It always releases the lease on exit, and never masks an exception from the block. On an I/O thread it
+    does not wait for the release.
     """
 
     __slots__ = ()

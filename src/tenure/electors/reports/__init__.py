@@ -5,7 +5,8 @@ the backend. The report has an *entry* for each election in which the process ta
 latch, command or supervisor in one process, whether or not it holds a lease.
 
 - ``records`` defines the reports, and how the entries of several processes are combined.
+- ``earlier_formats`` converts the reports of earlier releases.
 - ``reporter`` writes the report of this process.
 - ``status`` reads all reports and leases, and computes what the dashboard and the health check show.
-- ``progress`` and ``unfinished_keys`` decide when a leader or a supervisor's key has gone too long without a result.
+- ``progress`` and ``unfinished_keys`` decide when a leader or a supervisor's key has gone too long without a success.
 """

@@ -1,9 +1,9 @@
-"""The keys of a supervisor whose calls keep ending without an outcome, and from when that is a problem.
+"""The keys of a supervisor whose calls keep ending without a success, and from when that is a problem.
 
-A process that is killed by a call cannot report it. So the holder of a key writes a record if its first call is
-slow or follows repeated crashes, and deletes it when a call has an outcome. If the next holder finds the record, it
-adds its own call. Keys whose calls have outcomes therefore store nothing, however many there are.
-``recipes/supervision/first_calls.py`` has the exact rules.
+A process that is killed by a call cannot report it, and one that is restarted forgets its errors. So the holder of a
+key writes a record if its first call is slow or follows repeated crashes, or if the key keeps failing or asks to wait.
+It deletes the record when a call succeeds. If the next holder finds the record, it adds its own call. Healthy keys
+therefore store nothing, however many there are. ``recipes/supervision/first_calls.py`` has the exact rules.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ SUSPECTS_NAMED: Final = 4
 
 
 class UnfinishedKey(NamedTuple):
-    """The record of a key whose calls have had no outcome. Times are on the backend's clock.
+    """The record of a key whose calls have not succeeded. Times are on the backend's clock.
 
     Attributes:
         since: when the first of those calls began.
@@ -33,6 +33,8 @@ class UnfinishedKey(NamedTuple):
         longest: the longest of those. Each counts until the next one began, because nobody has recorded its end.
         in_crash_loop: one of the calls was made by a replica that keeps crashing, in a process that started after
             ``since``.
+        has_failed: one of the calls has timed out, or they have kept raising.
+        late_at: if a call has asked to wait, ``late_after`` after the end of the first wait. Otherwise 0.
     """
 
     supervisor: str
@@ -44,6 +46,8 @@ class UnfinishedKey(NamedTuple):
     interrupted: int = 0
     longest: tuple[UnfinishedCall, ...] = ()
     in_crash_loop: bool = False
+    has_failed: bool = False
+    late_at: float = 0.0
 
     def followed_by(self, call: UnfinishedKey) -> UnfinishedKey:
         """Add the first call of a later term."""
@@ -53,15 +57,23 @@ class UnfinishedKey(NamedTuple):
             interrupted=self.interrupted + 1,
             longest=tuple(calls[-EXCUSED_CALLS:]),
             in_crash_loop=self.in_crash_loop or call.in_crash_loop,
+            has_failed=self.has_failed,
+            late_at=self.late_at,
         )
+
+    def has_waited_too_long(self, now: float) -> bool:
+        return 0 < self.late_at <= now
 
     def is_problem(self, now: float) -> bool:
         """Return whether the health check reports this key.
 
-        That takes at least two interrupted calls. The key is then a problem when a leader's slot with the same calls
-        would be overdue (see ``overdue_at``). In a crash loop it is a problem at once, because the crashes already show
-        that the calls are not merely long.
+        A key that has failed or waited too long is a problem until it succeeds. Otherwise, it takes at least two
+        interrupted calls. The key is then a problem when a leader's slot with the same calls would be overdue (see
+        ``overdue_at``). In a crash loop it is a problem at once, because the crashes already show that the calls are
+        not merely long.
         """
+        if self.has_failed or self.has_waited_too_long(now):
+            return True
         if self.interrupted < EXCUSED_CALLS:
             return False
         progress = SlotProgress(0, unfinished=(*self.longest, self._latest_call(now)))
@@ -105,9 +117,21 @@ async def list_unfinished_keys(requests: Requests, prefix: bytes = UNFINISHED_KE
     return [found for _, record in await requests.records(prefix) if (found := unfinished_key_in(record))]
 
 
-def describe_unfinished(keys: Sequence[UnfinishedKey]) -> str:
+def describe_failed(key: str) -> str:
+    return f"The key {key!r:.60} has failed or hung, and is not known to have succeeded since."
+
+
+def describe_waiting(key: str) -> str:
+    return f"The key {key!r:.60} has raised NotDone, and has not succeeded within late_after of its first wait's end."
+
+
+def describe_unfinished(keys: Sequence[UnfinishedKey], now: float) -> str:
     """Name the likely cause, which is the key that was present at the most interruptions."""
     worst, *rest = sorted(keys, key=lambda each: (-each.interrupted, each.since, each.key))
+    if worst.has_failed:
+        return describe_failed(worst.key)
+    if worst.has_waited_too_long(now):
+        return describe_waiting(worst.key)
     others = ""
     if rest:
         named = ", ".join(f"{each.key!r:.60}" for each in rest[:SUSPECTS_NAMED])

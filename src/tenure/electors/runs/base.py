@@ -51,7 +51,7 @@ class ElectorBase:
             )
         self._options = options
         self._arguments = acquire_arguments(options)
-        self._uses: RunObserver = ElectorUses(options.max_leaders)
+        self._uses: RunObserver = ElectorUses(options.max_leaders, is_renewed=self._arguments["auto_extend"])
         self._coordinator = coordinator.blocking
         self._aio = coordinator.aio
         self._listeners = Listeners(checked(listeners), self._coordinator.monotonic)

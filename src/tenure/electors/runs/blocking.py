@@ -69,7 +69,7 @@ class LeaderElector(LeadingMixin):
     >>> import tenure
     >>> with tenure.local() as coordinator:
     ...     elector = tenure.LeaderElector(coordinator)
-    ...     elector.run_if_leader("nightly-report", lambda: "done")
+    ...     elector.run_if_leader("reindex", lambda: "done")
     'done'
     """
 

@@ -83,7 +83,7 @@ class FutureLeaderElector(BackgroundMixin):
     >>> from concurrent.futures import ThreadPoolExecutor
     >>> with tenure.local() as coordinator, ThreadPoolExecutor() as pool:
     ...     elector = tenure.electors.FutureLeaderElector(coordinator)
-    ...     elector.run_if_leader("nightly-report", pool.submit, lambda: "done").result()
+    ...     elector.run_if_leader("reindex", pool.submit, lambda: "done").result()
     'done'
     """
 

@@ -101,6 +101,7 @@ class ElectorRun(Generic[T]):
         if self.lease is None or self.begun or self.released or self.lease.lost.is_set():
             return False
         self.begun = True
+        self.observer.began(self.lease)
         return True
 
     def completed(self, value: T) -> None:

@@ -43,11 +43,11 @@ class AsyncLeaderElector(AsyncState):
     lease is lost.
 
     >>> import asyncio, tenure
-    >>> async def report() -> str:
+    >>> async def reindex() -> str:
     ...     return "done"
     >>> async def main() -> str | None:
     ...     async with tenure.aio.local() as coordinator:
-    ...         return await tenure.aio.LeaderElector(coordinator).run_if_leader("nightly-report", report)
+    ...         return await tenure.aio.LeaderElector(coordinator).run_if_leader("reindex", reindex)
     >>> asyncio.run(main())
     'done'
     """

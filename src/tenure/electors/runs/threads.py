@@ -54,7 +54,7 @@ class ThreadLeaderElector(BackgroundMixin):
 
     >>> import tenure
     >>> with tenure.local() as coordinator, tenure.electors.ThreadLeaderElector(coordinator) as elector:
-    ...     elector.run_if_leader("nightly-report", lambda: "done").result()
+    ...     elector.run_if_leader("reindex", lambda: "done").result()
     'done'
     """
 

@@ -8,11 +8,11 @@ from collections.abc import Mapping
 from typing import Any, Final
 from urllib.parse import quote, urlencode
 
-from django.conf import settings
+from django.conf import global_settings, settings
 from django.db import DEFAULT_DB_ALIAS, connections
 
 from tenure._settings import CONNECT, check_replaced_target
-from tenure.integrations._environment import checked, target_of
+from tenure.integrations._environment import BACKEND_KEYS, checked, only_local, target_of
 from tenure.runtime.errors import UsageError
 
 URL_HINT: Final = 'set CONNECT to the URL of a store instead of "database"'
@@ -36,8 +36,13 @@ def in_tests() -> bool:
 
 
 def project_settings() -> dict[str, Any]:
-    """Return the validated ``TENURE`` setting, with ``"database"`` resolved to a URL. Raises UsageError."""
+    """Return the validated ``TENURE`` setting, with ``"database"`` resolved to a URL. Raises UsageError.
+
+    In tests, it never selects the real backend, whose workers would execute the runs that the tests submit.
+    """
     found = checked(getattr(settings, "TENURE", {}))
+    if in_tests() and not _may_use_in_test(found):
+        return {**_without_backend(found), "CONNECT": only_local}
     target, _, parameters = str(target_of(found)).partition("?")
     if target == DEFAULT_DB_ALIAS:
         raise UsageError(f"CONNECT is {target!r}, which is not a backend", 'write "database" for the default one')
@@ -47,6 +52,28 @@ def project_settings() -> dict[str, Any]:
     elif isinstance(found.get("CONNECT"), str) and CONNECT.text_in(os.environ).partition("?")[0] == "database":
         check_replaced_target(found["CONNECT"], "CONNECT", url_of(connections[DEFAULT_DB_ALIAS]))
     return found
+
+
+def _may_use_in_test(found: Mapping[str, Any]) -> bool:
+    """Return whether these settings select the test database, or a server that the test itself has chosen."""
+    target = str(found.get("CONNECT") or CONNECT.text_in(os.environ))
+    if target.partition("?")[0] == "database":
+        return True
+    if target == "local" or found == _without_backend(found):
+        return False
+    # Each ``override_settings`` wraps the previous settings. Those of ``settings.configure`` wrap Django's defaults.
+    project = settings._wrapped
+    while getattr(project, "default_settings", global_settings) is not global_settings:
+        project = project.default_settings
+    if (original := getattr(project, "TENURE", {})) is settings.TENURE:
+        return False
+    # A test that writes ``{**settings.TENURE, "TIMEOUT": 1}`` has not chosen the backend.
+    changed = {key for key, value in found.items() if value != checked(original).get(key)}
+    return not changed or not changed.isdisjoint(BACKEND_KEYS)
+
+
+def _without_backend(found: Mapping[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in found.items() if key not in BACKEND_KEYS}
 
 
 def url_of(connection: Any) -> str:

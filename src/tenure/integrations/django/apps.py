@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from importlib.util import find_spec
 from typing import Any, Final
 
 from django.apps import AppConfig
 from django.core import checks
 from django.core.signals import setting_changed
-from django.db import DatabaseError, connection
+from django.db import connections
 from django.db.backends.base.base import NO_DB_ALIAS
 from django.db.backends.signals import connection_created
 from django.utils.module_loading import autodiscover_modules
@@ -15,13 +16,9 @@ from django.utils.module_loading import autodiscover_modules
 from tenure.core.promises import may_lose_writes_unnoticed
 from tenure.integrations._environment import check, connect_as_configured, is_configured, target_of
 from tenure.integrations.django import _project
-from tenure.integrations.django._settings import in_tests, project_settings, url_of
+from tenure.integrations.django._settings import in_tests, project_settings
 from tenure.jobs.decorators import definition_of
-from tenure.jobs.storage import JobStorage
-from tenure.jobs.transactions.databases import database_of
-from tenure.jobs.transactions.outbox import reaches_store
 from tenure.runtime.errors import CoordinationError, UsageError
-from tenure.runtime.steps import without_loop
 from tenure.runtime.text import set_program
 
 STORE_TIMEOUT_S: Final = 5.0
@@ -34,9 +31,9 @@ class TenureConfig(AppConfig):
     def ready(self) -> None:
         set_program("manage.py tenure")
         checks.register(check_setting, "tenure")
+        checks.register(check_drivers, "tenure")
         checks.register(check_deployment, "tenure", deploy=True)
         checks.register(check_lost_writes, "tenure", deploy=True)
-        checks.register(check_submit, "tenure", deploy=True)
         setting_changed.connect(_on_setting_changed)
         connection_created.connect(_leave_test_database)
         autodiscover_modules("jobs")
@@ -57,6 +54,23 @@ def check_setting(**_: Any) -> list[Any]:
     except UsageError as error:
         return [checks.Error(error.detail, error.hint, id="tenure.E001")]
     return []
+
+
+def check_drivers(**_: Any) -> list[Any]:
+    """Fail if psycopg 3 may have replaced psycopg2 as the driver of the project's own queries."""
+    if find_spec("psycopg2") is None or find_spec("psycopg") is None:
+        return []
+    if not any(connections[alias].vendor == "postgresql" for alias in connections):
+        return []
+    text = (
+        "Both psycopg2 and psycopg 3 are installed, so Django runs all your queries with psycopg 3. That breaks raw "
+        "SQL such as 'IN %s' with a tuple, and code that uses psycopg2's adapters or exceptions."
+    )
+    hint = (
+        "To switch, test your project, and then uninstall psycopg2 or add this id to SILENCED_SYSTEM_CHECKS. "
+        "To stay on psycopg2, uninstall psycopg, and give tenure another backend than PostgreSQL."
+    )
+    return [checks.Error(text, hint, id="tenure.E002")]
 
 
 def check_deployment(**_: Any) -> list[Any]:
@@ -103,40 +117,6 @@ def check_lost_writes(**_: Any) -> list[Any]:
         "If every step has one of these arguments, add this id to SILENCED_SYSTEM_CHECKS."
     )
     return [checks.Warning(text, hint, id="tenure.W003")]
-
-
-def check_submit(**_: Any) -> list[Any]:
-    """Warn if ``submit`` cannot take part in the project's database transactions.
-
-    Scheduled jobs are not checked, because they are rarely submitted.
-    """
-    names = ", ".join(job.name for job in map(definition_of, _project._jobs) if job.options.plan is None)
-    try:
-        if not names or check_deployment() or not is_configured(project_settings()) or _store_is_default_database():
-            return []
-    except (CoordinationError, DatabaseError):
-        # The other checks report invalid settings and an unreachable store.
-        return []
-    text = (
-        "tenure's store is not the project's PostgreSQL database, so submit() inside atomic() waits for the commit. "
-        f"A process that is killed right after the commit can lose a run of these jobs: {names}."
-    )
-    hint = (
-        'On PostgreSQL, set TENURE = {"CONNECT": "database"}. '
-        "To accept the risk, add this id to SILENCED_SYSTEM_CHECKS."
-    )
-    return [checks.Warning(text, hint, id="tenure.W004")]
-
-
-def _store_is_default_database() -> bool:
-    target = str(target_of(project_settings()))
-    if connection.vendor != "postgresql" or not target.startswith("postgres"):
-        return False
-    if target == url_of(connection) or target.startswith((f"{url_of(connection)}?", f"{url_of(connection)}&")):
-        return True
-    with connect_as_configured(project_settings()) as coordinator:
-        storage = JobStorage(coordinator, STORE_TIMEOUT_S)
-        return without_loop(reaches_store(storage, database_of(connection, blocks=True)))
 
 
 def _on_setting_changed(setting: str, **_: Any) -> None:

@@ -1,7 +1,6 @@
-"""URLs that serve the dashboard to staff users: ``path("tenure/", include("tenure.integrations.django.urls"))``.
+"""URLs that serve the dashboard to superusers: ``path("tenure/", include("tenure.integrations.django.urls"))``.
 
-Only superusers can run commands and see arguments and results. To allow that for the staff who have a permission,
-pass ``{"permission": "app.codename"}`` to ``path`` as well.
+To also admit the staff who have a permission, pass ``{"permission": "app.codename"}`` to ``path`` as well.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ def _dashboard_view(request: HttpRequest, path: str = "", permission: str | None
         request.method or "GET", path, query, request.headers.items(), chunks(request.read), csrf
     )
     response = _dashboard.handle_blocking(
-        host_request, DashboardUser(user.get_username(), admin=is_admin) if is_staff else None
+        host_request, DashboardUser(user.get_username(), admin=True) if is_admin else None
     )
     return HttpResponse(response.body, status=response.status, headers=response.headers)
 

@@ -6,12 +6,15 @@ A time is made up by the schedule's own worker, which removes it from the skippe
 from __future__ import annotations
 
 from datetime import datetime
+from typing import Final
 
 from tenure.jobs.model.records import MAKE_UP_MAX, Control, Cursor, Registration
 from tenure.jobs.model.times import Plan, ms_of, run_id, zone_of
 from tenure.jobs.storage import JobStorage, run_key
 from tenure.runtime.errors import UsageError
-from tenure.runtime.text import program
+from tenure.runtime.text import program, shell_word
+
+NOT_RETRIED: Final = "a scheduled function is never retried, so do any missing work by hand"
 
 
 async def _may_have_lost_writes(storage: JobStorage, since: float) -> bool:
@@ -45,9 +48,10 @@ async def _check_skipped(storage: JobStorage, about: Registration, cursor: Curso
     id = run_id(due_ms)
     skip = cursor.skip_of(due_ms)
     refusal = f"the time {id} of {about.name!r} cannot be made up, because"
-    listed = f"'{program()} jobs show {about.name}' lists the skipped times"
+    listed = f"'{program()} jobs show {shell_word(about.name)}' lists the skipped times"
     if (run := await storage.peek(run_key(about.name, id))) is not None and not run.origin.unverified:
-        raise UsageError(f"{refusal} its run exists, and is {run.state}", "if it has failed, retry it")
+        advice = NOT_RETRIED if run.origin.single_attempt else "if it has failed, retry it"
+        raise UsageError(f"{refusal} its run exists, and is {run.state}", advice)
     # The ends of a range may come from an earlier schedule.
     if skip is None or due_ms not in (skip.first_ms, skip.last_ms):
         plan = Plan(about.every_ms and about.every_ms / 1000, about.cron, 0, "latest", zone_of(about.zone))

@@ -14,7 +14,7 @@ from typing import Final
 from tenure.core.api.lease import release_all_soon
 from tenure.electors.context import AnyLease
 from tenure.jobs.attempt.claim import Claim
-from tenure.jobs.definition import Definition
+from tenure.jobs.definition import Definition, HungCall
 from tenure.jobs.model.records import HANGING_MAX, StoredRun
 from tenure.jobs.storage import keys
 from tenure.runtime.errors import CoordinationError
@@ -26,7 +26,8 @@ RECHECK_S: Final = (1.0, 60.0)
 async def watch(claim: Claim, returns: Callable[[], Awaitable[bool]]) -> None:
     """Record that a call hangs, until it has returned or its run has finished, for example because it was cancelled.
 
-    ``returns`` waits for a moment, and returns whether the call has returned.
+    A call then keeps resources of its own for one more lease time, because the customer's next run often follows a
+    cancellation at once. ``returns`` waits for a moment, and returns whether the call has returned.
     """
     job = claim.job
     storage = claim.storage
@@ -41,9 +42,16 @@ async def watch(claim: Claim, returns: Callable[[], Awaitable[bool]]) -> None:
                 for each in leases:
                     _release_if_lost(each)
 
+    async def is_running() -> bool:
+        return not await returns() and not storage.coordinator.closed
+
     async def wait() -> None:
-        while not await returns() and not storage.coordinator.closed and not await _has_finished(claim):
+        while not claim.cancelled and await is_running() and not await _has_finished(claim):
             await hold()
+        if job.options.resources_of is not None:
+            until = storage.monotonic() + job.options.lease_time
+            while storage.monotonic() < until and await is_running():
+                pass
 
     def ended(task: asyncio.Task[None]) -> None:
         del job.local.abandoned.watchers[task]
@@ -52,9 +60,10 @@ async def watch(claim: Claim, returns: Callable[[], Awaitable[bool]]) -> None:
 
     claim.run.execution.has_hung = True
     # The lease must exist before the attempt ends, because the next one may start at once.
-    await hold()
+    if not claim.cancelled:
+        await hold()
     task = asyncio.get_running_loop().create_task(wait(), name="tenure abandoned call")
-    job.local.abandoned.watchers[task] = claim.key
+    job.local.abandoned.watchers[task] = HungCall(claim.key, claim.resources if job.options.shares_resources else ())
     task.add_done_callback(ended)
 
 
@@ -73,15 +82,17 @@ def _release_if_lost(lease: AnyLease) -> None:
     lease.lost.on_set(lambda: release_all_soon([lease]))
 
 
-def is_kept(job: Definition, lease: AnyLease) -> bool:
-    return job.is_hanging_on_resources and lease.name in job.options.resources
+def keepers(job: Definition, lease: AnyLease) -> list[asyncio.Task[None]]:
+    """Return the watchers of the hanging calls that keep this lease."""
+    watchers = job.local.abandoned.watchers
+    return [task for task, call in watchers.items() if any(each is lease for each in call.resources)]
 
 
 def release_when_free(job: Definition, lease: AnyLease) -> None:
     """Release a lease in the background, as soon as no hanging call keeps it."""
-    if is_kept(job, lease):
+    if watchers := keepers(job, lease):
         _release_if_lost(lease)
-        ended = asyncio.gather(*job.local.abandoned.watchers, return_exceptions=True)
+        ended = asyncio.gather(*watchers, return_exceptions=True)
         ended.add_done_callback(lambda _: release_all_soon([lease]))
     else:
         release_all_soon([lease])
@@ -90,7 +101,7 @@ def release_when_free(job: Definition, lease: AnyLease) -> None:
 async def delay_s(job: Definition, run: StoredRun) -> float:
     """Return how long a run must wait because too many of its calls still hang, or 0 if it may start."""
     # A call of ``on_error`` is abandoned after the attempt's last write, so only its own process knows of it.
-    if not run.execution.has_hung and run.key not in job.local.abandoned.watchers.values():
+    if not run.execution.has_hung and all(call.key != run.key for call in job.local.abandoned.watchers.values()):
         return 0.0
     if len(await job.io.hanging_calls(keys.hanging_prefix(run))) < HANGING_MAX:
         return 0.0

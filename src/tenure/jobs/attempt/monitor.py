@@ -211,7 +211,7 @@ class CallMonitor:
                 "job.abandoned name=%s id=%s hung_calls=%d", job.name, claim.run.id, len(job.local.abandoned),
                 extra=log_fields(invocation.observation.call),
             )  # fmt: skip
-        if hangs and not claim.cancelled:
+        if hangs and (not claim.cancelled or job.options.resources_of is not None):
             started.changed = asyncio.Event()
             await hanging.watch(claim, lambda: self._until_returned(started, CANCEL_POLL_S))
 
@@ -293,7 +293,7 @@ class CallMonitor:
         now = self._clock()
         # This costs one request for each run, so it is less frequent than the single poll for all other commands.
         interval_s = max(CANCEL_POLL_S, 2 * claim.worker.controls_age_s)
-        if claim.writes != self._writes or not self.runner.can_abandon:
+        if claim.writes != self._writes or not (self.runner.can_abandon or claim.awaits_cancel):
             self._writes = claim.writes
             self._checked_at = now
         if claim.stage is not ClaimStage.SETTLED and (claim.needs_check or now - self._checked_at >= interval_s):

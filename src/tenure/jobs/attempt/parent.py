@@ -89,6 +89,11 @@ def follows_long_period(storage: JobStorage, retention: float) -> bool:
     return origin.due_ms - plan.newest(origin.due_ms - 1) > ms_of(retention)
 
 
+def is_regular_run(storage: JobStorage) -> bool:
+    """Return whether a run is submitting, other than an extra run that an operator has started."""
+    return (parent := _parent(storage)) is not None and not parent.run.origin.requested
+
+
 def must_be_awaited(method: AsyncF) -> AsyncF:
     """Decorate an ``async def`` so that a run fails if it calls the method and does not await the result."""
 

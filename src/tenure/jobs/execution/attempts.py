@@ -11,6 +11,7 @@ from tenure.jobs.attempt.claim import LEASE_WAIT_S, Claim, Worker
 from tenure.jobs.attempt.runners import Runner
 from tenure.jobs.definition import Definition
 from tenure.jobs.execution.executor import Disposition, check_claimable, claim_run, execute, holding
+from tenure.jobs.execution.resources import RECHECK_S, attempt_with_own_resources, postpone
 from tenure.jobs.execution.slots import Slot
 from tenure.jobs.model.records import StoredRun
 from tenure.jobs.storage import readable_runs
@@ -60,7 +61,12 @@ async def attempt_with_resources(job: Definition, worker: Worker, runner: Runner
             return Disposition("idle")
         (taken,) = await job.io.take([Want("", due, job.options.version, 1)])
         for run in readable_runs(taken.records):
-            return (await attempt(job, worker, runner, run, held))._replace(again_in_s=taken.next_in_s)
+            if job.options.resources_of is None:
+                outcome = await attempt(job, worker, runner, run, held)
+            elif (outcome := await attempt_with_own_resources(job, worker, runner, run)).busy:
+                await postpone(job, run, outcome.busy, RECHECK_S)
+                outcome = Disposition("taken")
+            return outcome._replace(again_in_s=taken.next_in_s)
     # An unreadable run stays reserved for a moment, so the next holder gets the run behind it.
     return Disposition("taken") if taken.records else Disposition("idle", again_in_s=taken.next_in_s)
 

@@ -2,6 +2,9 @@
 
 A class is named like ``shop.models:Order.Status``, and a member like ``shop.models:Order.Status.PAID``. Only modules
 that are already loaded are searched, because stored data must never cause an import.
+
+A script that is also imported, as by ``uvicorn.run("main:app")``, defines each of its classes twice under one name.
+The parameter ``home`` then decides between them. It is the module of the job's function, or empty if that is not known.
 """
 
 from __future__ import annotations
@@ -11,32 +14,59 @@ import importlib.util
 import inspect
 import sys
 from enum import Enum, Flag
+from functools import partial
 from pathlib import Path
-from typing import cast
+from typing import Final, cast
+
+from tenure.jobs.model import errors as job_errors
+from tenure.runtime import errors as runtime_errors
+
+# In a child process, ``multiprocessing`` runs the script as ``__mp_main__``.
+_SCRIPTS: Final = ("__main__", "__mp_main__")
 
 
 class NotImportedYet(LookupError):
     """The class's module is installed but not loaded, so no code in this process can refer to the class so far."""
 
 
-def class_name(kind: type) -> str | None:
+def home_of(function: object) -> str:
+    """Return the name of the module whose classes a job's function sees, or an empty string if that is not known."""
+    while isinstance(function, partial):
+        function = function.func
+    module: str = getattr(function, "__module__", None) or ""
+    # A nested function may be a decorator's wrapper around a function of the script.
+    may_be_wrapper = "<locals>" in getattr(function, "__qualname__", "")
+    return "" if may_be_wrapper and module not in _SCRIPTS and not _is_script(module) else module
+
+
+def class_name(kind: type, home: str = "") -> str | None:
     """Return the name of a class, or None if it cannot be found by that name, as when a function defines it."""
-    # In a child process, ``multiprocessing`` runs the script as ``__mp_main__``.
-    module = _script_name() if kind.__module__ in ("__main__", "__mp_main__") else kind.__module__
-    name = f"{module}:{kind.__qualname__}"
+    name = f"{_module_name(kind)}:{kind.__qualname__}"
     with contextlib.suppress(LookupError):
-        if find_class(name) is kind:
+        if find_class(name, home) is kind:
             return name
     return None
 
 
-def find_class(name: str) -> type:
+def _module_name(kind: type) -> str:
+    if kind.__module__ in _SCRIPTS:
+        return _script_name()
+    # A worker of an earlier release may not have loaded ``tenure.errors``, but it always has these two modules.
+    if kind.__module__ == "tenure.errors":
+        return (job_errors if hasattr(job_errors, kind.__name__) else runtime_errors).__name__
+    return kind.__module__
+
+
+def find_class(name: str, home: str = "") -> type:
     """Return the class with this name. Raises LookupError if there is none, or more than one."""
     module, _, path = name.partition(":")
     modules = [module, "__main__"] if _is_script(module) else [module]
     found = [kind for each in modules if (kind := _class_in(each, path)) is not None]
     if any(kind is not found[0] for kind in found):
-        raise LookupError(f"{path} is defined twice, because the script has also been imported as {module}")
+        if not home:
+            raise LookupError(f"{path} is defined twice, because the script has also been imported as {module}")
+        imported, of_script = found
+        return of_script if home in _SCRIPTS else imported
     if found:
         return found[0]
     if any(each in sys.modules for each in modules):
@@ -84,14 +114,19 @@ def _script_path() -> Path:
     return Path(getattr(sys.modules.get("__main__"), "__file__", None) or "__main__").with_suffix("")
 
 
-def member_name(member: Enum) -> str | None:
-    """Return the name of an enum's member, or None if it cannot be found by that name."""
-    if (owner := class_name(type(member))) is None:
+def member_name(member: Enum, home: str | None = None) -> str | None:
+    """Return the name of an enum's member, or None if it cannot be found by that name.
+
+    Without ``home``, the name is meant for any process, so a member of either copy of the script has one.
+    """
+    if home is None:
+        home = type(member).__module__
+    if (owner := class_name(type(member), home)) is None:
         return None
     is_combination = isinstance(member, Flag) and member._name_ not in type(member).__members__
     name = f"{owner}.{_flag_names(member) if is_combination else member._name_}"
     with contextlib.suppress(LookupError):
-        if find_member(name) is member:
+        if find_member(name, home=home) is member:
             return name
     return None
 
@@ -121,17 +156,23 @@ def lasting_value(member: Enum) -> str | int | None:
     return value if is_word or is_standard_number else None
 
 
-def find_member(name: str, value: str | int | None = None) -> Enum:
-    """Return the member with this name, or else with this ``lasting_value``. Raises LookupError if there is none."""
+def find_member(name: str, value: str | int | None = None, home: str = "") -> Enum:
+    """Return the member with this name, or else with this ``lasting_value``.
+
+    Raises LookupError if there is none, or if the name and a string value now belong to different members.
+    """
     owner, _, member = name.rpartition(".")
-    kind = find_class(owner)
+    kind = find_class(owner, home)
     if issubclass(kind, Enum):
+        with_value = [each for each in kind.__members__.values() if value is not None and each._value_ == value]
         # An enum that forbids aliases, as Django's do, can keep an old name as a plain attribute.
         if type(named := kind.__members__.get(member, vars(kind).get(member))) is kind:
+            # The standard library's numbers may differ between platforms, so their names decide.
+            if isinstance(value, str) and with_value and named._value_ != value:
+                raise LookupError(f"its value {value!r} now belongs to {kind.__qualname__}.{with_value[0]._name_}")
             return named
-        for candidate in kind.__members__.values():
-            if value is not None and candidate._value_ == value:
-                return candidate
+        if with_value:
+            return with_value[0]
     if issubclass(kind, Flag):
         with contextlib.suppress(ValueError):
             bits = 0

@@ -11,11 +11,15 @@ import cronsim
 
 from tenure.core import arguments
 from tenure.core.limits import SCHEDULE_EVERY_MAX_MS, SCHEDULE_EVERY_MIN_MS, SCHEDULE_JITTER_MAX_MS
+from tenure.jobs.model.records import LocalTime
 from tenure.runtime.errors import UsageError
 
 CatchUp = Literal["latest", "none", "all"]
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=timezone.utc)
 _LATEST_MS: Final = 250_000_000_000_000
+_WEEKDAY_RANGES: Final = (
+    "a range of weekdays must ascend, and SUN counts as 0, so write 7 for a Sunday at its end, as in MON-7 or FRI-7,MON"
+)
 _ALIASES: Final = {
     "@hourly": "0 * * * *",
     "@daily": "0 0 * * *",
@@ -58,9 +62,10 @@ class Cron:
         try:
             self.after(0)
         except (cronsim.CronSimError, StopIteration) as error:
+            is_weekday_range = "day-of-week" in str(error) and "-" in self._expression.split()[-1]
             raise UsageError(
                 f"cron={expression!r} is not a cron expression that matches any time: {error}",
-                'write "minute hour day month weekday"',
+                _WEEKDAY_RANGES if is_weekday_range else 'write "minute hour day month weekday"',
             ) from None
 
     def after(self, at_ms: int) -> int:
@@ -75,6 +80,20 @@ class Cron:
             found = later
         return found
 
+    @property
+    def follows_elapsed_time(self) -> bool:
+        """Whether a repeated hour runs twice. As in cron, it does unless both the minute and the hour are fixed."""
+        return any(field.startswith("*") for field in self._expression.split()[:2])
+
+    @property
+    def has_week_and_weekday(self) -> bool:
+        """Whether seven days in a row are combined with a weekday, which is how Celery selects a first Saturday."""
+        _, _, day, _, weekday = self._expression.split()
+        if day.startswith("*") or weekday.startswith("*"):
+            return False
+        days = cronsim.CronSim(self._expression, EPOCH).days
+        return any(days.issuperset(range(first, first + 7)) for first in days)
+
     def words(self) -> str:
         """Return a human-readable description, such as "At 02:00 every day"."""
         return str(cronsim.CronSim(self._expression, moment(0, self._zone)).explain())
@@ -82,6 +101,10 @@ class Cron:
 
 def _ms(moment: datetime) -> int:
     return round(moment.timestamp() * 1000)
+
+
+def _offset_s(at_ms: int, zone: tzinfo) -> int:
+    return round((moment(at_ms, zone).utcoffset() or timedelta()).total_seconds())
 
 
 def moment(at_ms: int, zone: tzinfo) -> datetime:
@@ -121,12 +144,6 @@ def zone_of(value: object) -> tzinfo:
 def at(ms: int) -> datetime:
     """Convert Unix milliseconds to a UTC ``datetime``, clamping out-of-range values written by a faulty clock."""
     return EPOCH + timedelta(milliseconds=min(max(ms, 0), _LATEST_MS))
-
-
-def parse_time(text: str) -> datetime:
-    """Parse an ISO 8601 time that an operator has typed, or raise ValueError."""
-    # Python 3.10 does not accept the suffix Z. Messages print times with the suffix UTC.
-    return datetime.fromisoformat(text.replace(" UTC", "Z").replace("Z", "+00:00"))
 
 
 def ms_of(seconds: float) -> int:
@@ -174,6 +191,32 @@ class Plan:
 
     def includes(self, *times_ms: int) -> bool:
         return all(self.newest(each) == each for each in times_ms)
+
+    def check_days(self) -> None:
+        """Raise UsageError for days that are almost certainly a mistake. A stored schedule may still have them."""
+        if isinstance(self._ticks, Cron) and self._ticks.has_week_and_weekday:
+            raise UsageError(
+                f"cron={self.cron!r} would run on each of those days of the month, and also on that weekday every week",
+                'for the first Saturday of a month, write "0 22 * * SAT#1", and for the last, "0 22 * * 6L"; '
+                "if you mean both, declare two schedules",
+            )
+
+    def local_time(self, at_ms: int) -> LocalTime | None:
+        """Return a scheduled time as this process reads it, or None if no rules of a time zone are involved."""
+        if self.cron is None or isinstance(self.zone, timezone):
+            return None
+        return LocalTime(at_ms, str(self.zone), _offset_s(at_ms, self.zone))
+
+    def own_moment(self, theirs: LocalTime) -> int:
+        """Return when this process reaches a local time that a worker with other rules for the time zone has read."""
+        if not isinstance(self._ticks, Cron) or theirs.zone != str(self.zone):
+            return theirs.at_ms
+        if theirs.offset_s == _offset_s(theirs.at_ms, self.zone):
+            return theirs.at_ms
+        if self._ticks.follows_elapsed_time and self.includes(theirs.at_ms):
+            return theirs.at_ms
+        on_their_clock = moment(theirs.at_ms, timezone(timedelta(seconds=theirs.offset_s)))
+        return _ms(on_their_clock.replace(tzinfo=self.zone))
 
     def __str__(self) -> str:
         return f"{self.cron} {self.zone}" if self.every_ms is None else f"every {self.every_ms / 1000:.10g} s"

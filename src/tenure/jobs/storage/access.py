@@ -54,7 +54,7 @@ class BackendAccess:
         self.coordinator = coordinator
         self.blocks = isinstance(coordinator, BaseCoordinator)
         self.monotonic = coordinator.blocking.monotonic
-        self._timeout = timeout
+        self.timeout = timeout
 
     @property
     def backend(self) -> Backend:
@@ -171,7 +171,7 @@ class BackendAccess:
     # Methods that read, write and delete records in the backend.
 
     async def _call(self, make: Callable[[Backend, float], Call[T]]) -> T:
-        backend, timeout_s = self.coordinator._open("a job's request", self._timeout)
+        backend, timeout_s = self.coordinator._open("a job's request", self.timeout)
         call = make(backend, timeout_s)
         return backend.run(call) if self.blocks else await backend.run_async(call)
 

@@ -15,6 +15,7 @@ from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from importlib import import_module
 from typing import Any, Final, Literal, TypeVar
 
+from tenure.core.django_connections import has_own_django_thread, is_in_atomic, on_django_thread
 from tenure.jobs.model.errors import NonRetryableError
 from tenure.runtime.errors import UsageError
 from tenure.runtime.steps import settled
@@ -31,11 +32,19 @@ _DIALECTS: Final[dict[str, Dialect]] = {
 }
 # The libpq transaction statuses ACTIVE, INTRANS and INERROR.
 _PQ_IN_TRANSACTION: Final = (1, 2, 3)
+_PQ_IDLE_IN_TRANSACTION: Final = 2
 _MYSQL_IN_TRANSACTION: Final = 1
 # SQLSTATE prefixes for connection failures, terminated sessions and transaction timeouts.
 _POSTGRESQL_DISCONNECTED: Final = ("08", "57P", "25P03", "25P04")
 # MySQL's codes for a missing privilege, a lock timeout, a deadlock and a query timeout.
 _MYSQL_STILL_CONNECTED: Final = frozenset((1142, 1205, 1213, 3024))
+# A transaction id alone would count SELECT FOR UPDATE, and the lock alone an UPDATE that matched no row.
+_AGE_OF_WRITES: Final = """SELECT extract(epoch FROM clock_timestamp() - now())
+    WHERE txid_current_if_assigned() IS NOT NULL AND EXISTS (
+        SELECT FROM pg_locks JOIN pg_class ON pg_class.oid = relation
+        WHERE pid = pg_backend_pid() AND mode = 'RowExclusiveLock' AND relkind = 'r' AND relpersistence <> 't'
+        AND relnamespace <> 'pg_catalog'::regnamespace)"""
+_SQLITE_BUSY: Final = 5
 
 
 class Database(ABC):
@@ -43,8 +52,8 @@ class Database(ABC):
 
     Attributes:
         is_async: True for an asyncio connection.
-        identity: the Django database alias or the SQLAlchemy ``Connection``, if any. The check for uncommitted writes
-            uses it to ignore the transaction that tenure itself has opened.
+        identity: the Django database alias, or the connection of SQLAlchemy or a driver. The check for uncommitted
+            writes uses it to ignore the transaction that tenure itself has opened.
         bound_to: the SQLAlchemy ``Connection`` that a session is bound to, if any.
     """
 
@@ -68,6 +77,23 @@ class Database(ABC):
     async def flush(self) -> None:
         """Flush any pending ORM changes to the database."""
         return
+
+    async def age_of_writes(self) -> float | None:
+        """Return the age of a driver's open transaction in seconds, or None if it has not written.
+
+        The age is 0 if it is unknown.
+        """
+        if self.dialect != "postgresql":
+            return None
+        # An error, as from a server that only resembles PostgreSQL, must not abort the application's transaction.
+        await self.execute("SAVEPOINT tenure_check")
+        try:
+            rows = await self.execute(_AGE_OF_WRITES)
+        except Exception:
+            await self.execute("ROLLBACK TO SAVEPOINT tenure_check")
+            rows = []
+        await self.execute("RELEASE SAVEPOINT tenure_check")
+        return float(rows[0][0]) if rows else None
 
     @contextlib.asynccontextmanager
     async def transaction(self) -> AsyncIterator[None]:
@@ -158,7 +184,7 @@ class _DbApi(Database):
     _begin_sql = "BEGIN"
 
     def __init__(self, connection: Any) -> None:
-        self._connection = connection
+        self._connection = self.identity = connection
         self.is_async = hasattr(connection, "__aenter__")
 
     async def execute(self, sql: str, *values: object) -> Rows:
@@ -191,6 +217,23 @@ class _Sqlite(_DbApi):
     async def in_transaction(self) -> bool:
         return bool(self._connection.in_transaction)
 
+    async def age_of_writes(self) -> float | None:
+        # A database without a file is the attempt's scratch space.
+        if not self._connection.total_changes or not any(row[2] for row in await self.execute("PRAGMA database_list")):
+            return None
+        # Those changes may be from earlier transactions. Python does not expose whether this one has written, but
+        # SQLite refuses to begin a backup then.
+        statuses = []
+
+        def stop(status: int, *_: int) -> None:
+            statuses.append(status)
+            raise InterruptedError
+
+        target = sys.modules["sqlite3"].connect(":memory:", check_same_thread=False)
+        with contextlib.closing(target), contextlib.suppress(InterruptedError):
+            await settled(self._connection.backup(target, pages=1, progress=stop))
+        return 0.0 if statuses == [_SQLITE_BUSY] else None
+
 
 class _PyMySql(_DbApi):
     dialect = "mysql"
@@ -204,6 +247,11 @@ class _Psycopg2(_DbApi):
 
     async def in_transaction(self) -> bool:
         return self._connection.info.transaction_status in _PQ_IN_TRANSACTION
+
+    async def age_of_writes(self) -> float | None:
+        # A query would wait for a COPY or a stream that the job has not finished.
+        is_idle = self._connection.info.transaction_status == _PQ_IDLE_IN_TRANSACTION
+        return await super().age_of_writes() if is_idle else None
 
     async def _begin(self) -> None:
         if self._connection.autocommit:
@@ -248,7 +296,7 @@ class _Asyncpg(Database):
     is_async = True
 
     def __init__(self, connection: Any) -> None:
-        self._connection = connection
+        self._connection = self.identity = connection
 
     async def execute(self, sql: str, *values: object) -> Rows:
         return [tuple(row) for row in await self._connection.fetch(_numbered(sql, "$"), *values)]
@@ -363,7 +411,7 @@ class _SqlAlchemy(Database):
 def is_open(connection: Any) -> bool:
     """Return whether a Django connection is in a transaction, ignoring the one that ``TestCase`` wraps tests in."""
     if connection.in_atomic_block:
-        return not all(block._from_testcase for block in connection.atomic_blocks)
+        return is_in_atomic(connection)
     return connection.connection is not None and not connection.autocommit
 
 
@@ -371,21 +419,9 @@ def is_in_test_case(connection: Any) -> bool:
     return any(block._from_testcase for block in connection.atomic_blocks)
 
 
-def has_own_django_thread() -> bool:
-    """Return whether the current task runs its Django queries on a dedicated thread, as an ASGI request does."""
-    bridge = sys.modules.get("asgiref.sync")
-    return bridge is not None and bridge.SyncToAsync.thread_sensitive_context.get(None) is not None
-
-
-async def on_django_thread(function: Callable[[], T], *, is_async: bool) -> T:
-    """Call ``function`` on the thread that owns the Django connections, using ``sync_to_async`` from asyncio code."""
-    result: T = await sys.modules["asgiref.sync"].sync_to_async(function)() if is_async else function()
-    return result
-
-
 class DjangoDatabase(Database):
     def __init__(self, alias: str, dialect: Dialect, *, is_async: bool) -> None:
-        self.identity = alias
+        self.identity = self.alias = alias
         self.dialect = dialect
         self.is_async = is_async
 

@@ -3,49 +3,52 @@
 The application's transaction inserts a row into the outbox table, and a worker later turns that row into a run. The
 transaction does not write the run's record directly, because two transactions that submit the same two ids in different
 orders would deadlock.
+
+The submitting process wakes a worker on tenure's own connection. It cannot know when the transaction will commit, so it
+does that at once, and the worker keeps looking for a while. If the wake-up is lost, the next poll finds the row.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Collection, Coroutine, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final
 
 from tenure.core.backend import Outbox, OutboxRow
+from tenure.core.django_connections import on_django_thread
 from tenure.electors.context import AnyLease
-from tenure.jobs.model.codec import Unreadable, decode, encode
+from tenure.jobs.model.codec import Unreadable, decode
 from tenure.jobs.model.records import StoredRun
 from tenure.jobs.storage import JobStorage, keys
-from tenure.jobs.transactions.databases import (
-    Database,
-    DjangoDatabase,
-    database_of,
-    is_in_test_case,
-    is_open,
-    on_django_thread,
-)
-from tenure.jobs.transactions.uncommitted import django_connections, open_django_connections
-from tenure.runtime.errors import UsageError
-from tenure.runtime.steps import without_loop
+from tenure.jobs.transactions.courier import courier_of
+from tenure.jobs.transactions.databases import Database, DjangoDatabase, database_of, is_in_test_case
+from tenure.jobs.transactions.deferred import Deferred, Destination, as_text
+from tenure.jobs.transactions.uncommitted import open_django_connections
+from tenure.runtime.errors import CoordinationError, UsageError
 
 PAGE: Final = 100
 ROWS_PER_INSERT: Final = 1000
+ROWS_PER_LOOKUP: Final = 100
 # How long a backlog waits if the worker that is moving it freezes or dies.
 MOVER_LEASE_S: Final = 5.0
 
-Add = Callable[[JobStorage, Sequence[StoredRun]], Coroutine[Any, Any, int]]
-"""A function that creates runs immediately, outside any transaction, and returns how many were new."""
 
-
-async def submit_with(storage: JobStorage, runs: Sequence[StoredRun], connection: object, add: Add) -> int:
-    """Submit runs in the connection's transaction. Raises UsageError unless it connects to the store's database."""
+async def submit_with(
+    storage: JobStorage, runs: Sequence[StoredRun], connection: object, destination: Destination
+) -> int:
+    """Submit runs in the connection's transaction. Raises UsageError if the backend cannot follow that."""
     database = database_of(connection, blocks=storage.blocks)
-    if isinstance(database, DjangoDatabase) and (storage.shared.driven or await database.call(is_in_test_case)):
-        return await _submit_on_commit(storage, runs, database, add)
-    if storage.shared.driven:
-        return await add(storage, runs)
-    if not await _insert(storage, runs, database):
+    needs_outbox = not storage.shared.driven
+    if isinstance(database, DjangoDatabase):
+        needs_outbox = needs_outbox and destination.table is None and not await database.call(is_in_test_case)
+        if not needs_outbox and await database.in_transaction():
+            await _submit_in_django(storage, runs, database, destination)
+            return len(runs)
+    await destination.register(storage)
+    if not needs_outbox:
+        return await destination.add(storage, runs)
+    if not await _insert(storage, runs[0].job, [as_text(run) for run in runs], database):
         store = storage.backend.promises.store
         raise UsageError(
             "submit(connection=) needs tenure's store to be the PostgreSQL database of that connection, but "
@@ -55,16 +58,41 @@ async def submit_with(storage: JobStorage, runs: Sequence[StoredRun], connection
     return len(runs)
 
 
-async def submit_in_django(storage: JobStorage, runs: Sequence[StoredRun], add: Add) -> int | None:
-    """Submit runs as part of the current Django transaction. Return None if no transaction is open."""
+async def submit_in_django(storage: JobStorage, runs: Sequence[StoredRun], destination: Destination) -> bool:
+    """Submit runs as part of the current Django transaction. Return False if no transaction is open."""
     if not (opened := await on_django_thread(open_django_connections, is_async=not storage.blocks)):
-        return None
+        return False
     # The vendor is not validated, because SQL is only executed here if it is PostgreSQL.
     dialect: Any = opened[0].vendor
     database = DjangoDatabase(opened[0].alias, dialect, is_async=not storage.blocks)
-    if not is_in_test_case(opened[0]) and await _insert(storage, runs, database):
-        return len(runs)
-    return await _submit_on_commit(storage, runs, database, add)
+    await _submit_in_django(storage, runs, database, destination)
+    return True
+
+
+async def _submit_in_django(
+    storage: JobStorage, runs: Sequence[StoredRun], database: DjangoDatabase, destination: Destination
+) -> None:
+    """Write the runs to the store's own outbox if the transaction reaches it, and otherwise defer them."""
+    job = runs[0].job
+    deferred = Deferred(storage, runs, destination, database)
+    may_reach_outbox = storage.outbox is not None and database.dialect == "postgresql"
+    # Finding out whether it does takes a request to the store, which is not worth waiting for in an outage.
+    is_saved = may_reach_outbox and courier_of(storage).is_in_outage and await database.call(deferred.save)
+    if may_reach_outbox and not is_saved and not await database.call(is_in_test_case):
+        try:
+            await destination.register(storage)
+            if await _insert(storage, job, deferred.texts, database):
+                return
+        except CoordinationError as error:
+            if not (is_saved := await database.call(deferred.save)):
+                raise
+            deferred.note_outage(error)
+    await deferred.make_first_contact(storage)
+    # In SQLite, a transaction that has read cannot wait for another writer, so its first write would often fail.
+    saves_after_failure = database.dialect == "sqlite" and deferred.address
+    if not is_saved and not saves_after_failure and not await database.call(deferred.save):
+        await destination.register(storage)
+    await database.call(deferred.register)
 
 
 async def reaches_store(storage: JobStorage, database: Database) -> bool:
@@ -84,103 +112,28 @@ async def reaches_store(storage: JobStorage, database: Database) -> bool:
     return bool(seen == shared.outbox_identity)
 
 
-async def _insert(storage: JobStorage, runs: Sequence[StoredRun], database: Database) -> bool:
-    outbox = storage.outbox
+async def _insert(storage: JobStorage, job: str, texts: Sequence[str], database: Database) -> bool:
+    outbox = storage.backend.outbox
     if outbox is None or not await reaches_store(storage, database):
         return False
-    job = runs[0].job
-    for start in range(0, len(runs), ROWS_PER_INSERT):
-        values = [_as_text(run) for run in runs[start : start + ROWS_PER_INSERT]]
-        await database.execute(*outbox.insertion(job, values))
+    for start in range(0, len(texts), ROWS_PER_INSERT):
+        await database.execute(*outbox.table.insertion(job, texts[start : start + ROWS_PER_INSERT]))
+    outbox.wake_soon()
     return True
 
 
-def _as_text(run: StoredRun) -> str:
-    """Serialize the run as ASCII-only JSON, which works with any client encoding."""
-    return json.dumps(json.loads(encode(run)), separators=(",", ":"))
+async def waiting_run(storage: JobStorage, job: str, id: str) -> StoredRun | None:
+    """Return the run that a worker will create from the outbox for this id, or None."""
+    runs = map(_run_of, await _rows_of(storage, job, id))
+    return next((run for run in runs if run is not None and run.id == id), None)
 
 
-class _Deferred:
-    """A Django ``on_commit`` callback that submits runs, at most once."""
-
-    def __init__(self, storage: JobStorage, runs: Sequence[StoredRun], add: Add) -> None:
-        self._storage = JobStorage(storage.coordinator.blocking)
-        self._runs = runs
-        self._add = add
-        self.called = False
-        self._error: Exception | None = None
-        # The number of earlier submissions in the transaction, which all precede the application's callbacks.
-        self._position: int = 0
-
-    def __call__(self) -> None:
-        if self._error is not None:
-            raise self._error
-        self.submit()
-
-    def submit(self) -> None:
-        if not self.called:
-            self.called = True
-            try:
-                without_loop(self._add(self._storage, self._runs))
-            except Exception as error:
-                self._error = error
-                raise
-
-    def register(self, connection: Any) -> None:
-        """Submit the runs after the commit, even if one of the application's own callbacks raises.
-
-        Django skips the remaining callbacks after an exception, so the runs are submitted ahead of them. An
-        error is only logged at that point, and is raised from the usual position, after the earlier callbacks have run.
-        """
-        callbacks = connection.run_on_commit
-        previous = next((call for _, call, _ in reversed(callbacks) if isinstance(call, _Deferred)), None)
-        self._position = 0 if previous is None else min(previous._position + 1, len(callbacks))
-        # A ``TestCase`` finds new callbacks by their position, so they must stay in order there.
-        if self._position < len(callbacks) and not is_in_test_case(connection):
-            connection.on_commit(self.submit, robust=True)
-            callbacks.insert(self._position, callbacks.pop())
-        connection.on_commit(self)
-
-
-async def _submit_on_commit(storage: JobStorage, runs: Sequence[StoredRun], database: DjangoDatabase, add: Add) -> int:
-    if not await database.in_transaction():
-        return await add(storage, runs)
-    await database.call(_Deferred(storage, runs, add).register)
-    return len(runs)
-
-
-async def take_deferred(storage: JobStorage, database: Database) -> list[list[str]]:
-    """Cancel and return the transaction's pending ``on_commit`` submissions, so they can be stored with the step."""
-
-    def take(connection: Any) -> list[list[str]]:
-        callbacks = [entry[1] for entry in connection.run_on_commit]
-        found = [each for each in callbacks if isinstance(each, _Deferred) and not each.called]
-        own = [each for each in found if each._storage.backend is storage.backend]
-        for each in own:
-            each.called = True
-        return [[run.job, _as_text(run)] for each in own for run in each._runs]
-
-    return await database.call(take) if isinstance(database, DjangoDatabase) else []
-
-
-async def submit_stored(storage: JobStorage, submissions: list[list[str]]) -> None:
-    """Create the runs returned by ``take_deferred``. This is idempotent."""
-    for job, text in submissions:
-        run = decode(StoredRun, "a row of tenure_steps", text.encode())
-        run.job = job
-        await storage.create(run)
-
-
-def submit_deferred_in_test() -> bool:
-    """Submit the runs whose ``atomic`` blocks have succeeded, and return whether there were any.
-
-    This is needed because a Django ``TestCase`` never commits, so ``on_commit`` callbacks are never called.
-    """
-    callbacks = [entry[1] for each in django_connections() if not is_open(each) for entry in each.run_on_commit]
-    waiting = [each for each in callbacks if isinstance(each, _Deferred) and not each.called]
-    for callback in waiting:
-        callback()
-    return bool(waiting)
+async def _rows_of(storage: JobStorage, job: str, id: str) -> list[OutboxRow]:
+    """Let the database pick the rows that may have this id, so that a lookup does not fetch a whole backlog."""
+    if (outbox := storage.outbox) is None:
+        return []
+    text = f'"id":{json.dumps(id)},"instance":'
+    return await storage.call_outbox(partial(outbox.rows_with, job, text, ROWS_PER_LOOKUP))
 
 
 class OutboxMover:
@@ -207,9 +160,13 @@ class OutboxMover:
         finally:
             lease._release_soon()
 
-    async def move(self, job: str, ids: Collection[str]) -> None:
-        """Move the rows of these runs, or of the whole job if ``ids`` is empty, so that a command can act on them."""
-        await self._move(lambda run: run.job == job and (not ids or run.id in ids), stops_at=lambda rows: False)
+    async def move_job(self, job: str) -> None:
+        """Move the rows of one job, so that a command can select among its runs."""
+        await self._move(lambda run: run.job == job, stops_at=lambda rows: False)
+
+    async def move_run(self, job: str, id: str) -> None:
+        if (outbox := self._storage.outbox) is not None:
+            await self._move_page(outbox, await _rows_of(self._storage, job, id), lambda run: run.id == id)
 
     async def _move(self, selects: Callable[[StoredRun], bool], stops_at: Callable[[list[OutboxRow]], bool]) -> bool:
         """Move the selected rows, and return False if ``stops_at`` refused a page.

@@ -31,6 +31,10 @@ POLL_FRACTION: Final = 0.2
 POLL_MIN_S: Final = 0.05
 # However often a worker polls for runs, it checks the running runs and the outbox at most this often.
 RESCUE_MIN_S: Final = 1.0
+# The wake-up for an outbox row comes before its commit. The worker therefore looks again after pauses of this fraction
+# of the time since the wake-up, until they are as long as those between polls.
+OUTBOX_PAUSE_FRACTION: Final = 0.5
+OUTBOX_PAUSE_MIN_S: Final = 0.01
 
 _dispatchers: Final[WeakKeyDictionary[Backend, dict[float, JobDispatcher]]] = WeakKeyDictionary()
 
@@ -72,6 +76,7 @@ class JobDispatcher:
         self._leaving: list[ServedJob] = []
         self._checks_registrations = False
         self._rescue_at = 0.0
+        self._outbox_woken_at = -math.inf
         periodic_tasks = self._periodic_tasks = PeriodicTasks(self.storage, lease_time, self._name)
         self._keeper = periodic_tasks.add(self._keep_up)
         self._poller = periodic_tasks.add(self._poll)
@@ -80,7 +85,7 @@ class JobDispatcher:
         self._membership = WorkerMembership(self.storage, lease_time, self._served, self._wake, self._attempt_ended)
         self._rescuer = Rescuer(periodic_tasks, lambda: self.worker, self._checks_running_runs)
         self._ring = Ring(periodic_tasks, lease_time, self._rescuer.died, self._record_lost)
-        self._fetcher = Fetcher(periodic_tasks, self.is_responsible, self._mover.request)
+        self._fetcher = Fetcher(periodic_tasks, self.is_responsible, self._expect_outbox_rows)
         self._cleaner = Cleaner(periodic_tasks, self._served)
         self._unsubscribe = self.backend.subscribe(self._woken, self._on_message)
         self.backend.loop.open_calls[self] = None
@@ -181,6 +186,10 @@ class JobDispatcher:
 
     def _wake(self) -> None:
         self.backend.loop.post(self._keeper.request)
+
+    def _expect_outbox_rows(self) -> None:
+        self._outbox_woken_at = self.storage.monotonic()
+        self._mover.request()
 
     def _record_lost(self) -> None:
         self._membership.forget_writes()
@@ -298,4 +307,5 @@ class JobDispatcher:
 
     async def _move_outbox(self) -> float:
         await OutboxMover(self.storage).drain()
-        return math.inf
+        pause_s = OUTBOX_PAUSE_FRACTION * (self.storage.monotonic() - self._outbox_woken_at)
+        return max(OUTBOX_PAUSE_MIN_S, pause_s) if pause_s < POLL_S else math.inf

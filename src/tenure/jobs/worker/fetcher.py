@@ -55,7 +55,11 @@ class Feed:
         self._reserved: deque[tuple[str, Record]] = deque()
         self._reserved_until = 0.0
         self._resume_at = self._pause_s = 0.0
-        self._by_timer = False
+        self._by_timer = self._is_asking = False
+
+    def is_empty(self, now: float) -> bool:
+        """Return whether no run is due, as far as the backend has said."""
+        return not self._reserved and not self._is_asking and now < self.ask_at
 
     def nudge(self) -> None:
         """Ask as soon as there is room, because the worker was woken or a poll is due."""
@@ -95,7 +99,7 @@ class Feed:
             return None
         if free is None or not due or (limit := self._room(free)) is None:
             return self.leave()
-        self.listed = True
+        self.listed = self._is_asking = True
         self.ask_at = math.inf
         return Want(self.name, due, self.job.options.version, limit)
 
@@ -115,7 +119,7 @@ class Feed:
         return Want(self.name, self.job.due_queues(), self.job.options.version, 0, wait=False)
 
     def answered(self, want: Want, taken: Taken, now: float, *, is_responsible: bool) -> None:
-        self.blocked = False
+        self.blocked = self._is_asking = False
         if want.wait:
             self._note(want, taken, now, is_responsible)
         self._answered()
@@ -144,7 +148,7 @@ class Fetcher:
 
     Args:
         is_responsible: returns whether this worker follows the delayed runs of the given waiting list in any case.
-        outbox: called when the outbox may have new rows.
+        outbox: called when the outbox may soon have new rows.
     """
 
     def __init__(

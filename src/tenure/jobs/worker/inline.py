@@ -13,6 +13,7 @@ from tenure.jobs.attempt.runners import Runner
 from tenure.jobs.definition import Definition
 from tenure.jobs.execution import direct
 from tenure.jobs.execution.attempts import attempt_with_resources
+from tenure.jobs.execution.resources import attempt_with_own_resources
 from tenure.jobs.execution.ticker import register, tick
 from tenure.jobs.model.records import WorkerRecord
 from tenure.jobs.model.times import ms_of
@@ -91,6 +92,18 @@ class InlineWorker:
             await sweep.sweep_if_due(job, storage)
         return next_at
 
+    async def _attempt_waiting(self, worker: Worker, runner: Runner) -> bool:
+        """Attempt the oldest run whose resource has become free, and return whether there was one."""
+        waiting = [run async for run in self._storage.runs(queues.of_state("waiting", self._job.name)) if run.wait]
+        busy: set[str] = set()
+        for run in sorted(waiting, key=lambda run: run.created):
+            if run.wait is not None and run.wait.name not in busy:
+                outcome = await attempt_with_own_resources(self._job, worker, runner, run)
+                if outcome.kind == "attempted":
+                    return True
+                busy.add(outcome.busy)
+        return False
+
     async def _once(self, worker: Worker, runner: Runner) -> float | None:
         """Start whatever is due first. Return None if a run has changed, or else the next due time."""
         job = self._job
@@ -102,6 +115,8 @@ class InlineWorker:
         await storage.refresh_controls()
         await rescue_all(storage, worker, queues.of_state("running", job.name))
         await capacity.recheck(storage)
+        if job.options.resources_of is not None and await self._attempt_waiting(worker, runner):
+            return None
         (taken,) = await storage.take([Want("", job.due_queues(), job.options.version, 0)])
         if (wait_s := taken.next_in_s) <= 0:
             outcome = await attempt_with_resources(job, worker, runner)

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import time
 from collections.abc import Iterable, Iterator
 from typing import Any, Final, NamedTuple
-from urllib.parse import urlsplit
+from urllib.parse import parse_qs, urlsplit
 
 from tenure.runtime.errors import AuthenticationError, Unavailable, UsageError
 from tenure.runtime.extras import extra
@@ -28,6 +29,8 @@ _IGNORED: Final = (
     "timeout",
 )
 _CONNECTION_ERRORS: Final = (OSError, redis.RedisError)
+# A TLS port closes a connection that begins in plain text. So does a proxy whose server is down.
+_HUNG_UP: Final = re.compile("closed by server|reset by peer")
 
 Address = tuple[str, int]
 
@@ -42,6 +45,16 @@ class _SentinelService(NamedTuple):
 
 def _as_dict(fields: list[bytes]) -> dict[bytes, bytes]:
     return dict(zip(fields[::2], fields[1::2], strict=True))
+
+
+def _accepts_memory(query: str) -> bool:
+    values = parse_qs(query, keep_blank_values=True).get("durability", [])
+    for value in values:
+        if value != "memory":
+            raise UsageError(
+                f"invalid value {value!r} for the URL parameter durability", "use durability=memory, or leave it out"
+            )
+    return bool(values)
 
 
 def send(connection: Any, *words: bytes) -> None:
@@ -79,6 +92,7 @@ class RedisServers:
     Attributes:
         service: the Sentinel service name, or an empty string if Sentinel is not used.
         primary: the address for new connections, or None if it has to be looked up first.
+        may_be_volatile: the URL has ``durability=memory``, which accepts a server that loses submitted runs.
     """
 
     def __init__(self, url: str) -> None:
@@ -99,9 +113,10 @@ class RedisServers:
             for each in (urlsplit(f"//{host}") for host in hosts.split(","))
         ]
         self._given = tuple(self._seeds)
+        self.may_be_volatile = _accepts_memory(parts.query)
         single = f"{scheme}://{credentials}{at}host/{database}?{parts.query}"
         given = redis.connection.parse_url(single)  # type: ignore[no-untyped-call]  # redis-py does not annotate it
-        given = {name: value for name, value in given.items() if name not in _IGNORED}
+        given = {name: value for name, value in given.items() if name not in (*_IGNORED, "durability")}
         self._options: dict[str, Any] = {"socket_keepalive": True, **given, "protocol": 2, "decode_responses": False}
         if "ssl_cert_reqs" in given:
             # Celery URLs use "CERT_NONE", whereas redis-py expects "none".
@@ -229,4 +244,10 @@ class RedisServers:
             connection.connect()
         except redis.AuthenticationError as error:
             raise AuthenticationError(str(error), "check the user and the password") from None
+        except redis.ConnectionError as error:
+            if self._connection_class is redis.Connection and _HUNG_UP.search(str(error)):
+                raise redis.ConnectionError(
+                    f"{str(error).rstrip('.')}; if this port expects TLS, use rediss://"
+                ) from None
+            raise
         return connection

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Final, NamedTuple
 from urllib.parse import parse_qsl, unquote
 
 from tenure.runtime.errors import UsageError
+
+# Every store accepts these. They are removed before its adapter sees the URL.
+COMMON_PARAMETERS: Final = ("namespace", "grace", "clocks", "max_connections")
 
 
 class Parts(NamedTuple):
@@ -41,7 +44,8 @@ def parts(url: str, *known: str) -> Parts:
     authority, _, path = rest.removeprefix("//").partition("/")
     credentials, _, hosts = authority.rpartition("@")
     user, _, password = credentials.partition(":")
+    if unknown := [name for name, _ in parse_qsl(query, keep_blank_values=True) if name not in known]:
+        accepted = ", ".join((*known, *COMMON_PARAMETERS))
+        raise UsageError(f"unknown URL parameter {unknown[0]}", f"this store accepts {accepted}")
     options = dict(parse_qsl(query))
-    if unknown := sorted(options.keys() - known):
-        raise UsageError(f"unknown URL parameter {unknown[0]}", f"this store accepts {', '.join(known)}")
     return Parts(scheme.partition("+")[2], unquote(user), unquote(password), hosts, unquote(path).strip("/"), options)

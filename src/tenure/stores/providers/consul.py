@@ -12,6 +12,7 @@ from urllib.parse import quote, urlencode
 from tenure.core.promises import Promises
 from tenure.runtime.errors import AuthenticationError, Unavailable, UsageError
 from tenure.runtime.extras import extra
+from tenure.runtime.switches import switch_is_on
 from tenure.stores.providers._urls import parts
 from tenure.stores.store import Document, Seen, Store
 
@@ -29,6 +30,7 @@ class ConsulStore(Store):
     """Stores each document under one key in Consul's key-value store."""
 
     clock_step = 1.0
+    clock_source = "gateway"
 
     def __init__(self, url: str, namespace: str) -> None:
         super().__init__(url, namespace)
@@ -38,7 +40,7 @@ class ConsulStore(Store):
                 "a Consul URL cannot contain a user or password", "add ?token= to the URL, or set CONSUL_HTTP_TOKEN"
             )
         scheme, _, address = (found.hosts or os.environ.get("CONSUL_HTTP_ADDR") or "127.0.0.1").rpartition("://")
-        tls = found.tls("https") or scheme == "https" or os.environ.get("CONSUL_HTTP_SSL", "").lower() in ("1", "true")
+        tls = found.tls("https") or scheme == "https" or switch_is_on("CONSUL_HTTP_SSL")
         files = [
             found.options.get(name) or (os.environ.get(variable) if tls else None) for name, variable in _FILES.items()
         ]

@@ -23,6 +23,7 @@ _FILES: Final = ("cacert", "cert", "key")
 # These errors mean that the auth token must be renewed. etcd checks the token before it executes a request, so it is
 # safe to retry.
 _NEW_TOKEN: Final = ("invalid auth token", "revision of auth store is old")
+_NO_TOKEN: Final = "user name is empty"
 
 
 def _seen(pairs: list[Any], now: float | None) -> Seen:
@@ -35,6 +36,7 @@ class EtcdStore(Store):
 
     scans_in_order = True
     clock_step = 1.0
+    clock_source = "gateway"
 
     def __init__(self, url: str, namespace: str) -> None:
         super().__init__(url, namespace)
@@ -62,9 +64,12 @@ class EtcdStore(Store):
         )
 
     def _log_in(self, timeout: float) -> None:
-        if self._account is not None:
-            reply = self._checked(self._servers.request("POST", "/v3/auth/authenticate", self._account, {}, timeout))
-            self._headers = {"Authorization": reply.body["token"]}
+        if self._account is None:
+            return
+        reply = self._servers.request("POST", "/v3/auth/authenticate", self._account, {}, timeout)
+        # Clients get their passwords first, so that authentication can be enabled without an outage.
+        is_open = reply.status != 200 and "authentication is not enabled" in str(reply)
+        self._headers = {} if is_open else {"Authorization": self._checked(reply).body["token"]}
 
     def _checked(self, reply: Reply) -> Reply:
         if reply.status == 200:
@@ -72,7 +77,11 @@ class EtcdStore(Store):
         text = str(reply)
         if any(part in text for part in _NEW_TOKEN):
             raise Unavailable(text)
-        if "authentication" in text or "user name is empty" in text:
+        if "CommonName" in text:
+            raise AuthenticationError(
+                text, "etcd's JSON gateway needs a client certificate without a common name, and a password in the URL"
+            )
+        if "authentication" in text or _NO_TOKEN in text:
             raise AuthenticationError(text, "check the user and the password in the URL")
         if reply.status == 403:
             raise UsageError(text, f"grant access with these commands:\n{self.setup()}")
@@ -82,7 +91,7 @@ class EtcdStore(Store):
 
     def _request(self, operation: str, body: object, timeout: float) -> Reply:
         reply = self._servers.request("POST", f"/v3/kv/{operation}", body, self._headers, timeout)
-        if reply.status != 200 and any(part in str(reply) for part in _NEW_TOKEN):
+        if reply.status != 200 and any(part in str(reply) for part in (*_NEW_TOKEN, _NO_TOKEN)):
             self._log_in(timeout)
             reply = self._servers.request("POST", f"/v3/kv/{operation}", body, self._headers, timeout)
         return self._checked(reply)

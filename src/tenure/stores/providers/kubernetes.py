@@ -7,6 +7,8 @@ header.
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import hashlib
 import os
 import re
@@ -34,11 +36,11 @@ PAGE: Final = 250
 ROLE: Final = """\
 apiVersion: v1
 kind: ServiceAccount
-metadata: {name: tenure-leases}  # Set this as the serviceAccountName of the pods that use tenure.
+metadata: {{name: tenure-leases{pods}}}  # Set this as the serviceAccountName of the pods that use tenure.
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
-metadata: {name: tenure-leases}
+metadata: {{name: tenure-leases{leases}}}
 rules:
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
@@ -46,11 +48,13 @@ rules:
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
-metadata: {name: tenure-leases}
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: tenure-leases}
+metadata: {{name: tenure-leases{leases}}}
+roleRef: {{apiGroup: rbac.authorization.k8s.io, kind: Role, name: tenure-leases}}
 subjects:
-  - {kind: ServiceAccount, name: tenure-leases}
+  - {{kind: ServiceAccount, name: tenure-leases{pods}}}
 """
+# This is not a valid name, so the manifest cannot be applied until it has been replaced.
+_UNKNOWN_NAMESPACE: Final = "NAMESPACE_OF_YOUR_PODS"
 
 
 def _slug(text: str) -> str:
@@ -77,6 +81,7 @@ class KubernetesStore(Store):
     """Stores each document in an annotation of its own Lease object."""
 
     clock_step = 1.0
+    clock_source = "gateway"
 
     def __init__(self, url: str, namespace: str) -> None:
         super().__init__(url, namespace)
@@ -93,24 +98,28 @@ class KubernetesStore(Store):
         self._leases = ""
         self._allowed: set[str] = set()
 
-    def _configure(self, configuration: Any) -> str:
-        """Load the kubeconfig if there is one, as kubectl does, or else the pod's service account.
-
-        Return the default Kubernetes namespace.
-        """
+    def _kubeconfig(self) -> str:
+        """Return the kubeconfig files if there are any, as kubectl does, or "" to use the pod's service account."""
         files = self._options.get("kubeconfig") or os.environ.get("KUBECONFIG") or "~/.kube/config"
-        if self._options or any(os.path.exists(os.path.expanduser(each)) for each in files.split(os.pathsep)):
-            wanted = self._options.get("context")
-            load_kube_config(files, wanted, configuration, persist_config=False)
+        exists = any(os.path.exists(os.path.expanduser(each)) for each in files.split(os.pathsep))
+        return files if self._options or exists else ""
+
+    def _own_namespace(self) -> str:
+        """Return the Kubernetes namespace of the kubeconfig's context, or of the pod."""
+        if files := self._kubeconfig():
             contexts, current = list_kube_config_contexts(files)
-            return str(
-                next((each for each in contexts if each["name"] == wanted), current)["context"].get(
-                    "namespace", "default"
-                )
-            )
-        InClusterConfigLoader(f"{SERVICE_ACCOUNT}/token", f"{SERVICE_ACCOUNT}/ca.crt").load_and_set(configuration)
+            chosen = next((each for each in contexts if each["name"] == self._options.get("context")), current)
+            return str(chosen["context"].get("namespace", "default"))
         with open(f"{SERVICE_ACCOUNT}/namespace") as file:
             return file.read().strip()
+
+    def _configure(self, configuration: Any) -> str:
+        """Load the address and the credentials, and return the default Kubernetes namespace."""
+        if files := self._kubeconfig():
+            load_kube_config(files, self._options.get("context"), configuration, persist_config=False)
+        else:
+            InClusterConfigLoader(f"{SERVICE_ACCOUNT}/token", f"{SERVICE_ACCOUNT}/ca.crt").load_and_set(configuration)
+        return self._own_namespace()
 
     def open(self, timeout: float) -> Promises:
         if self._server is None:
@@ -134,7 +143,19 @@ class KubernetesStore(Store):
         )
 
     def setup(self) -> str:
-        return ROLE
+        return self._manifest
+
+    @functools.cached_property
+    def _manifest(self) -> str:
+        if not self._kubernetes_namespace:
+            return ROLE.format(leases="", pods="")
+        pods = _UNKNOWN_NAMESPACE
+        with contextlib.suppress(Exception):
+            pods = self._own_namespace()
+        # A binding looks for the account in its own namespace unless it names another.
+        role = ROLE.format(leases=f', namespace: "{self._kubernetes_namespace}"', pods=f', namespace: "{pods}"')
+        # With a Namespace object in it, applying or deleting the manifest would damage a namespace that is in use.
+        return f"# If it does not exist yet, first run: kubectl create namespace {self._kubernetes_namespace}\n{role}"
 
     def _name(self, key: str) -> str:
         return f"tenure-{_slug(key) or 'key'}-{hashlib.sha256(f'{self.namespace}/{key}'.encode()).hexdigest()[:24]}"
@@ -172,7 +193,7 @@ class KubernetesStore(Store):
             raise AuthenticationError(str(reply), "check the credentials of the kubeconfig or the pod")
         if reply.status == 403:
             raise UsageError(
-                str(reply), f"apply this manifest to the Kubernetes namespace with kubectl apply -f:\n{ROLE}"
+                str(reply), f"apply this manifest in the namespace of your pods with kubectl apply -f:\n{self.setup()}"
             )
         if reply.status == 404:
             raise UsageError(str(reply), "create the Kubernetes namespace, or specify a different one in the URL")

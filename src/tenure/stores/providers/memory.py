@@ -15,6 +15,7 @@ from tenure.core.promises import Promises
 from tenure.runtime.errors import UsageError
 from tenure.runtime.forks import this_process
 from tenure.stores.index import MemoryIndex, MemoryWaitingLists
+from tenure.stores.providers._urls import parts
 from tenure.stores.store import WAITING_LIST, Document, Listed, Reserved, Seen, Store
 
 
@@ -44,6 +45,7 @@ class MemoryStore(Store):
 
     def __init__(self, url: str, namespace: str) -> None:
         super().__init__(url, namespace)
+        parts(url)
         self._table = _tables.setdefault((url, namespace), _Table())
         self._closed = threading.Event()
 

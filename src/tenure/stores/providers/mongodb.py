@@ -6,24 +6,37 @@ It uses PyMongo. Regardless of the URL's options, writes use the majority write 
 from __future__ import annotations
 
 import contextlib
+import difflib
 from collections.abc import Iterator
 from typing import Any, Final
 
 from tenure.core.promises import Promises
 from tenure.runtime.errors import AuthenticationError, Unavailable, UsageError
 from tenure.runtime.extras import extra
+from tenure.stores.providers._urls import COMMON_PARAMETERS
 from tenure.stores.store import Document, Seen, Store
 
 with extra("mongodb"):
     import pymongo
     from pymongo.errors import ConfigurationError, DuplicateKeyError, OperationFailure, ServerSelectionTimeoutError
     from pymongo.read_concern import ReadConcern
+    from pymongo.uri_parser import split_options
 
 PAGE: Final = 250
 # PyMongo cannot close idle connections on demand, so instead of implementing ``trim``, the adapter lets them time out.
 IDLE_MS = 10_000
 _UNAUTHORIZED = 13
 _WRONG_PASSWORD = 18
+
+
+def _invalid_url(error: Exception | str) -> UsageError:
+    return UsageError(f"invalid MongoDB URL: {error}", "check it against MongoDB's connection string format")
+
+
+def _must_be_valid(parameter: str) -> bool:
+    """A URL is often shared with other drivers, whose parameters do no harm. A mistake in TLS or in ours does."""
+    name = parameter.partition("=")[0].lower()
+    return name.startswith(("tls", "ssl")) or bool(difflib.get_close_matches(name, COMMON_PARAMETERS, cutoff=0.8))
 
 
 class MongodbStore(Store):
@@ -33,6 +46,12 @@ class MongodbStore(Store):
 
     def __init__(self, url: str, namespace: str) -> None:
         super().__init__(url, namespace)
+        # The client would only warn of an invalid parameter, and then ignore it.
+        for parameter in filter(_must_be_valid, url.partition("?")[2].split("&")):
+            try:
+                split_options(parameter, warn=False)
+            except (ConfigurationError, ValueError, OSError) as error:
+                raise _invalid_url(f"parameter {parameter.partition('=')[0]}: {error}") from None
         self._url = url
         self._client: Any = None
         self._documents: Any = None
@@ -69,13 +88,13 @@ class MongodbStore(Store):
                     retryReads=False,
                 )
             except (ConfigurationError, ValueError, OSError) as error:
-                raise UsageError(
-                    f"invalid MongoDB URL: {error}", "check it against MongoDB's connection string format"
-                ) from None
+                raise _invalid_url(error) from None
         with self._with_timeout(timeout):
             hello = self._client.admin.command("hello")
+        is_mongos = hello.get("msg") == "isdbgrid"
+        self.clock_source = "gateway" if is_mongos else "database"
         # A standalone server supports only the default read concern.
-        replicated = "setName" in hello or hello.get("msg") == "isdbgrid"
+        replicated = "setName" in hello or is_mongos
         self._documents = self._client.get_default_database("tenure").get_collection(
             "tenure_documents",
             read_preference=pymongo.ReadPreference.PRIMARY,

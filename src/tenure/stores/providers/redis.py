@@ -36,7 +36,8 @@ LISTENER_PING_S = 5.0
 # A primary that is cut off from its replicas cannot detect a failover, so Sentinel is queried again at this interval.
 CONFIRMATION_S = 5.0
 _COMMANDS: Final = (
-    "+eval +evalsha +info +time +zrangebylex +zlexcount +zadd +zrem +del +publish +subscribe +ping +select +asking"
+    "+eval +evalsha +info +time +zrangebylex +zrevrangebylex +zlexcount +zadd +zrem +del +publish +subscribe +ping "
+    "+select +asking"
 )
 # The errors with which different Redis versions and hosted services report a disabled or forbidden command.
 _FORBIDDEN_COMMAND: Final = re.compile(
@@ -90,15 +91,25 @@ def _memory_used(info: str) -> float:
     return int(settings.get("used_memory", "0")) / limit if limit else 0.0
 
 
-def _promises(info: str) -> Promises:
+def _ways_to_lose_data(info: str) -> list[str]:
+    """Return a warning for each setting with which the server forgets records in everyday operation.
+
+    These come from ``INFO``, because hosted services refuse ``CONFIG``. A setting that is not reported counts as safe.
+    """
     settings = _settings(info)
     warnings = []
-    if settings.get("maxmemory", "0") != "0" and settings.get("maxmemory_policy", "").startswith("allkeys"):
+    if settings.get("maxmemory_policy", "").startswith("allkeys"):
         warnings.append(
             "Eviction can delete all leases and records. Set maxmemory-policy to noeviction, or to a volatile- policy"
         )
     if settings.get("aof_enabled") == "0":
         warnings.append("A restart loses recently written records. Set appendonly to yes")
+    return warnings
+
+
+def _promises(info: str) -> Promises:
+    settings = _settings(info)
+    warnings = _ways_to_lose_data(info)
     # A backup with redis-cli --rdb is also listed as a replica, but never reaches the state "online".
     if "state=online" in info and "min_slaves_good_slaves" not in settings:
         warnings.append(
@@ -118,6 +129,7 @@ class RedisStore(Store):
     def __init__(self, url: str, namespace: str) -> None:
         super().__init__(url, namespace)
         self._servers = RedisServers(url)
+        self._accepts_runs = self._servers.may_be_volatile
         self._key = f"tenure:{namespace}".encode()
         self._client = os.urandom(8).hex().encode()
         self._expire_waiters_at = 0.0
@@ -141,7 +153,18 @@ class RedisStore(Store):
             # Remember the replicas, because one of them takes over if this node fails and the URL may not list them.
             self._servers.remember((host, int(port)) for host, port in _REPLICA.findall(info.decode()))
         self.used = _memory_used(info.decode())
+        self._decide_on_runs(_ways_to_lose_data(info.decode()))
         return _promises(info.decode())
+
+    def _decide_on_runs(self, warnings: Sequence[str]) -> None:
+        # Acceptance is final, so that a failover cannot refuse the runs of a transaction that has committed.
+        self._accepts_runs = self._accepts_runs or not warnings
+        if self._accepts_runs:
+            self.refuses_runs = ""
+        else:
+            self.refuses_runs = ". ".join(
+                [*warnings, "If you can afford to lose runs, add durability=memory to the URL"]
+            )
 
     def describe_epoch(self, timeout: float) -> EpochInfo:
         epoch, _, (began, survived) = self._script(timeout, b"describe")

@@ -19,10 +19,12 @@ from urllib.parse import unquote
 from tenure.core.index import RESERVATION_S, QueueSize, Want
 from tenure.core.promises import Promises
 from tenure.runtime import logs
+from tenure.runtime.directories import sync_directory
 from tenure.runtime.errors import OTHER_RELEASE_HINT, UsageError
 from tenure.runtime.private_files import create_private
 from tenure.stores.index import IndexEntry, first_due
-from tenure.stores.store import Document, Listed, Reserved, Seen, Store
+from tenure.stores.providers._urls import parts
+from tenure.stores.store import Answer, Document, Listed, Read, Reserved, Seen, Store, Swap
 
 logger = logs.Logger(__name__)
 
@@ -58,11 +60,7 @@ os.register_at_fork(before=_in_use.acquire, after_in_parent=_in_use.release, aft
 def _can_sync_directory(path: str) -> bool:
     """Return False if the file system of this file cannot sync directories, as with some shared folders of VMs."""
     try:
-        fd = os.open(os.path.dirname(os.path.realpath(path)), os.O_RDONLY)
-        try:
-            os.fsync(fd)
-        finally:
-            os.close(fd)
+        sync_directory(os.path.dirname(os.path.realpath(path)))
     except OSError as error:
         # Other errors may be temporary, and are left for SQLite to report.
         return error.errno not in (errno.EINVAL, errno.ENOTSUP, errno.ENOSYS)
@@ -73,9 +71,13 @@ class SqliteStore(Store):
     """Stores each document as one row of the table ``tenure_documents``."""
 
     scans_in_order = True
+    batches = True
+    clock_source = "caller"
 
     def __init__(self, url: str, namespace: str) -> None:
         super().__init__(url, namespace)
+        # The URL of a SQLAlchemy engine may have these, which concern only its own connections.
+        parts(url, "check_same_thread", "timeout", "isolation_level", "detect_types", "cached_statements", "cache")
         path = unquote(url.partition(":///")[2].partition("?")[0])
         if path in ("", ":memory:"):
             raise UsageError("the URL has no file path", "use sqlite:///relative.db or sqlite:////absolute.db")
@@ -95,10 +97,9 @@ class SqliteStore(Store):
             connection.execute(f"PRAGMA synchronous = {level}")
             yield connection
 
-    def _run(self, sql: str, timeout: float, **values: object) -> tuple[list[Any], int]:
+    def _run(self, sql: str, timeout: float, **values: object) -> list[Any]:
         with self._connected(timeout) as connection:
-            cursor = connection.execute(sql, {"namespace": self.namespace, **values})
-            return cursor.fetchall(), cursor.rowcount
+            return connection.execute(sql, {"namespace": self.namespace, **values}).fetchall()
 
     def check_exists(self) -> None:
         """Raise UsageError if ``open`` would create the file."""
@@ -118,15 +119,14 @@ class SqliteStore(Store):
             create_private(self._path)
         self._syncs_directory = _can_sync_directory(self._path)
         self._run(TABLE, timeout)
-        if not self._run(_IS_CURRENT, timeout)[0]:
+        if not self._run(_IS_CURRENT, timeout):
             raise UsageError(
                 f"the table in {self._path} was created by an incompatible version of tenure",
                 OTHER_RELEASE_HINT,
             )
         self._run(INDEX, timeout)
         warnings = [] if self._syncs_directory else [_UNSYNCED]
-        shared, _ = self._run(_IS_SHARED, timeout)
-        if shared:
+        if self._run(_IS_SHARED, timeout):
             logger.warning_once("store.shared_file path=%s hint=%s", self._path, _SHARED)
             warnings.append(_SHARED)
         return Promises("sqlite", poll_interval=1.0, warnings=tuple(warnings))
@@ -135,11 +135,31 @@ class SqliteStore(Store):
         return f"{TABLE}\n{INDEX}"
 
     def read(self, key: str, timeout: float) -> Seen:
-        rows, _ = self._run(_READ, timeout, key=key)
+        with self._connected(timeout) as connection:
+            return self._read(connection, key)
+
+    def swap(self, key: str, version: object | None, new: Document | None, timeout: float) -> tuple[bool, Seen]:
+        with self._connected(timeout) as connection:
+            return self._swap(connection, Swap(key, version, new))
+
+    def many(self, requests: Sequence[Read | Swap], timeout: float) -> list[Answer]:
+        """Use one transaction, because a commit takes five syncs however many rows it has."""
+        with self._connected(timeout) as connection:
+            connection.execute("BEGIN IMMEDIATE" if any(isinstance(each, Swap) for each in requests) else "BEGIN")
+            answers: list[Answer] = [
+                self._swap(connection, each) if isinstance(each, Swap) else self._read(connection, each.key)
+                for each in requests
+            ]
+            connection.execute("COMMIT")
+        return answers
+
+    def _read(self, connection: sqlite3.Connection, key: str) -> Seen:
+        rows = connection.execute(_READ, {"namespace": self.namespace, "key": key}).fetchall()
         value, version = rows[0] if rows else (None, None)
         return Seen(value, version, time.time())
 
-    def swap(self, key: str, version: object | None, new: Document | None, timeout: float) -> tuple[bool, Seen]:
+    def _swap(self, connection: sqlite3.Connection, request: Swap) -> tuple[bool, Seen]:
+        key, version, new = request
         if new is None:
             sql = f"DELETE FROM tenure_documents WHERE {_ROW} AND version = :old"
         elif version is None:
@@ -151,12 +171,13 @@ class SqliteStore(Store):
                 WHERE {_ROW} AND version = :old"""
         value, written = (None, None) if new is None else (new.value, new.id)
         queue, at, level = new.position[:3] if new and new.position else (None, None, None)
-        if self._run(sql, timeout, key=key, old=version, id=written, value=value, queue=queue, at=at, level=level)[1]:
+        row = {"namespace": self.namespace, "key": key, "old": version, "id": written, "value": value}
+        if connection.execute(sql, {**row, "queue": queue, "at": at, "level": level}).rowcount:
             return True, Seen(value, written, time.time())
-        return False, self.read(key, timeout)
+        return False, self._read(connection, key)
 
     def scan(self, prefix: str, cursor: object | None, timeout: float) -> tuple[dict[str, Seen], object | None]:
-        rows, _ = self._run(
+        rows = self._run(
             "SELECT key, CAST(value AS BLOB), version FROM tenure_documents"
             " WHERE namespace = :namespace AND key >= :prefix AND key < :prefix || '~' AND key > :after"
             f" ORDER BY key LIMIT {PAGE}",
@@ -185,7 +206,7 @@ class SqliteStore(Store):
         return Reserved(documents, next_in_s)
 
     def indexed(self, prefix: str, after: tuple[str, int, str], limit: int, timeout: float) -> list[Listed]:
-        rows, _ = self._run(
+        rows = self._run(
             f"SELECT queue, queue_time, key, CAST(value AS BLOB), version FROM {_QUEUES}"
             " AND (queue, queue_time, key) > (:queue, :at, :key) AND queue < :prefix || '~'"
             " ORDER BY queue, queue_time, key LIMIT :limit",
@@ -194,7 +215,7 @@ class SqliteStore(Store):
         return [Listed(queue, at, key, Seen(value, version, None)) for queue, at, key, value, version in rows]
 
     def queue_sizes(self, prefix: str, timeout: float) -> dict[str, QueueSize]:
-        rows, _ = self._run(
+        rows = self._run(
             f"SELECT queue, count(*), min(queue_time) FROM {_QUEUES}"
             " AND queue >= :prefix AND queue < :prefix || '~' GROUP BY queue",
             timeout, prefix=prefix,

@@ -36,12 +36,16 @@ class Stamp(NamedTuple):
         seconds: the length of the interval.
         store: the end of the interval, according to the store's clock.
         wall: the end of the interval, according to the writer's wall clock.
+        boot: the writer's boot id if the store serves a single machine, and otherwise empty.
+        uptime: the end of the interval on the clock that counts from that boot.
     """
 
     id: str
     seconds: float
     store: float
     wall: float
+    boot: str = ""
+    uptime: float = 0.0
 
 
 class StoredHolder(NamedTuple):
@@ -295,6 +299,11 @@ def decode(kind: type[B], key: str, value: bytes | None) -> B:
             raise ProtocolError(
                 f"the document {key!r} was written by a newer version of tenure (format {whole['format']})",
                 "upgrade tenure in this process",
+            )
+        if 0 < whole["format"] < FORMAT:
+            raise ProtocolError(
+                f"the document {key!r} was written by an earlier release of tenure (format {whole['format']})",
+                "keep this data for the release that wrote it, and give this process another namespace",
             )
         is_intact = whole["format"] == FORMAT and whole["sum"] == _checksum(value.partition(b'"body":')[2][:-1])
         if is_intact:

@@ -12,12 +12,23 @@ from typing import Any, Final, Generic, NamedTuple, Protocol, TypeVar
 from tenure.core.index import Position, Want
 from tenure.core.limits import CLOCK_DRIFT
 from tenure.runtime.errors import Unavailable
-from tenure.stores.rules.bodies import B, Body, NameBody, PriorityBody, RecordBody, Stamp, copy, decode, encode
+from tenure.stores.rules.bodies import (
+    B,
+    Body,
+    NameBody,
+    PriorityBody,
+    RecordBody,
+    Stamp,
+    StoredHolder,
+    copy,
+    decode,
+    encode,
+)
 from tenure.stores.rules.contention import BUSY_STREAK, GAP_S, PAUSE_MAX_S, PRIORITY, TICK_S, Race
 from tenure.stores.rules.evidence import WriteLog
 from tenure.stores.rules.record_cache import RecordCache
 from tenure.stores.rules.requests import ListIndex, LockKey, QueuedEdit, Rule, Scan, Sleep, Take, Together
-from tenure.stores.store import DOCUMENT_MAX_BYTES, Document, Listed, Read, Reserved, Seen, Swap
+from tenure.stores.store import DOCUMENT_MAX_BYTES, ClockSource, Document, Listed, Read, Reserved, Seen, Swap
 
 ROOT: Final = "root"
 # The queue in which a store with an index keeps deleted records, so that the sweep need not read all others.
@@ -28,6 +39,8 @@ NUMBERS_PER_S: Final = 1 << 21
 # A safety margin: the store's clock and the local clock must both be this many seconds past the end of an interval
 # before it counts as expired.
 SLACK_S: Final = 1.0
+# The additional margin for a renewed lease if both clocks may belong to the same machine, and so be wrong together.
+GATEWAY_SKEW_S: Final = 300.0
 # The store's clock is read again if the last reading is older than this.
 CLOCK_READING_MAX_AGE_S: Final = 60.0
 CACHED_MAX: Final = 512
@@ -63,10 +76,10 @@ def refused(detail: str, hint: str) -> Unavailable:
     return error
 
 
-def _remember(cache: OrderedDict[str, T], key: str, value: T) -> None:
+def _remember(cache: OrderedDict[str, T], key: str, value: T, extra: int = 0) -> None:
     cache[key] = value
     cache.move_to_end(key)
-    if len(cache) > CACHED_MAX:
+    while len(cache) > CACHED_MAX + extra:
         cache.popitem(last=False)
 
 
@@ -202,23 +215,39 @@ class Documents:
         clock_step, reuses_versions: see ``Store``.
         trust_clocks: whether an interval may be treated as expired when the store's clock and the local clock both say
             so.
+        clock_source: a function that returns ``Store.clock_source``, which is only final once the store is open.
+        boot_id: identifies the boot from which the monotonic clock counts, or is empty if that is unknown.
 
     Attributes:
         epoch: the epoch of the last response, or None before the first one.
         on_epoch: a callback that runs when a response has a different epoch than the previous one.
+        leases_held: returns the number of this process's leases. The cache grows with it, because renewals come in
+            turn, and would otherwise all find their document evicted.
         epoch_changes: the number of times that the epoch has changed.
         write_log: this process's most recent durable writes.
         records: a cache of the records that this process has seen recently.
     """
 
-    def __init__(self, clocks: Clocks, clock_step: float, trust_clocks: bool, reuses_versions: bool = False) -> None:
+    def __init__(
+        self,
+        clocks: Clocks,
+        clock_step: float,
+        trust_clocks: bool,
+        reuses_versions: bool = False,
+        *,
+        clock_source: Callable[[], ClockSource] = lambda: "database",
+        boot_id: str = "",
+    ) -> None:
         self.clock = clocks.clock
         self.wall = clocks.wall
         self.new_id = clocks.new_id
         self._clock_step = clock_step
         self._trust_clocks = trust_clocks
+        self._clock_source = clock_source
+        self._boot_id = boot_id
         self.epoch: str | None = None
         self.on_epoch: Callable[[], object] = lambda: None
+        self.leases_held: Callable[[], int] = lambda: 0
         self.epoch_changes = 0
         self.write_log = WriteLog()
         self.records = RecordCache(enabled=not reuses_versions)
@@ -267,24 +296,45 @@ class Documents:
         """Return an interval that starts now."""
         now = self.clock()
         by_store = now + self._offset_max + (now - self._read_at) * CLOCK_DRIFT + seconds
-        return Stamp(
+        stamp = Stamp(
             self.new_id(), round(seconds, 4), math.ceil(by_store * 1000 + 0.01) / 1000, round(self.wall() + seconds, 3)
         )
+        if self._boot_id and self._clock_source() == "caller":
+            return stamp._replace(boot=self._boot_id, uptime=round(now + seconds, 3))
+        return stamp
 
-    def left(self, stamp: Stamp) -> float:
+    def lease_left(self, entry: StoredHolder) -> float:
+        """Return the seconds until a holder's entry has definitely expired.
+
+        Only a renewed lease gets the margin for a gateway's clock, because it expires only if its holder fails. Any
+        other is meant to run out, and callers that do not watch it rely on it being free at that time.
+        """
+        return self.left(entry.stamp, GATEWAY_SKEW_S if self._needs_margin(entry) else 0.0)
+
+    def is_in_margin(self, entry: StoredHolder) -> bool:
+        """Return whether a holder has expired by the clocks, and only the margin keeps others from its lease."""
+        by_clocks = self.remaining_by_clocks(entry.stamp.store - self.store_time(), entry.stamp.wall - self.wall())
+        return self._needs_margin(entry) and by_clocks <= 0
+
+    def _needs_margin(self, entry: StoredHolder) -> bool:
+        return entry.renew_every > 0 and self._clock_source() == "gateway"
+
+    def left(self, stamp: Stamp, skew_s: float = 0.0) -> float:
         """Return the seconds until an interval that was read from the store has definitely expired.
 
         An interval expires when its full duration has passed since this process first saw it, or when both the store's
-        clock and the local wall clock are past its end. A single wrong clock can therefore only delay the expiry.
+        clock and the local wall clock are ``skew_s`` past its end. A single wrong clock can therefore only delay the
+        expiry. If the interval began since this machine's boot, the monotonic clock must be past its end too.
         """
         now = self.clock()
         if stamp.id in self._expiry_by_stamp:
             self._expiry_by_stamp.move_to_end(stamp.id)
         else:
             by_store = stamp.store - self.store_time() + (now - self._read_at) * CLOCK_DRIFT
-            self._expiry_by_stamp[stamp.id] = now + min(
-                stamp.seconds, self.remaining_by_clocks(by_store, stamp.wall - self.wall())
-            )
+            by_clocks = self.remaining_by_clocks(by_store, stamp.wall - self.wall()) + skew_s
+            if stamp.boot and stamp.boot == self._boot_id:
+                by_clocks = max(by_clocks, stamp.uptime - now)
+            self._expiry_by_stamp[stamp.id] = now + min(stamp.seconds, by_clocks)
             if len(self._expiry_by_stamp) > STAMPS_MAX:
                 self._expiry_by_stamp.popitem(last=False)
         return self._expiry_by_stamp[stamp.id] - now
@@ -469,7 +519,7 @@ class Documents:
         if confirmed:
             combined.finish(outcomes, draft.body, began)
             entry: tuple[Seen, Body] = (combined.seen, draft.body)
-            _remember(self._cache, key, entry)
+            _remember(self._cache, key, entry, self.leases_held())
 
     def _try_swap(self, combined: _Combined, draft: Draft[B], outcomes: list[_Outcome], began: float) -> Rule[bool]:
         """Write the draft and return True, or prepare ``combined`` for the next attempt."""

@@ -133,7 +133,7 @@ class GrantRules:
         A waiter measures a lease from the moment it first sees the latest renewal. The sooner it sees each renewal, the
         sooner it can take over after the lease really expires.
         """
-        seconds = min(self._documents.left(each.stamp) for each in body.holders)
+        seconds = min(self._documents.lease_left(each) for each in body.holders)
         for each in body.holders:
             if each.renew_every and not each.revoked:
                 age_s = self._documents.approximate_age(each.stamp.store, each.stamp.wall) + each.stamp.seconds

@@ -316,7 +316,7 @@ class LeaseRules:
             for entry in found:
                 self.names.add_event(body, "revoked", entry, "forced" if force else "marked")
                 if force:
-                    expires_soon = self.documents.left(entry.stamp) < REVOKED_TRANSACTION_S
+                    expires_soon = self.documents.lease_left(entry) < REVOKED_TRANSACTION_S
                     self.names.drop(body, entry, None if expires_soon else self.documents.stamp(REVOKED_TRANSACTION_S))
                 else:
                     update(body, entry._replace(revoked=True))

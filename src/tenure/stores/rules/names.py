@@ -121,9 +121,8 @@ class Names:
 
     def prune(self, body: NameBody, spare: str = "") -> None:
         """Remove expired holders, except for the holder whose acquisition id is ``spare``."""
-        left = self._documents.left
         for entry in body.holders:
-            if entry.id != spare and left(entry.stamp) <= 0:
+            if entry.id != spare and self._documents.lease_left(entry) <= 0:
                 self.drop(body, entry)
                 self.add_event(body, "vacated" if entry.ended else "expired", entry)
 

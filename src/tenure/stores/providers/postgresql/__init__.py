@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from tenure.core.index import WAITING_S, QueueSize, Want
 from tenure.core.limits import FIRST_PAGE
-from tenure.core.postgresql import CREATE_SCHEMA, SCHEMA_FORBIDDEN
+from tenure.core.postgresql import CREATE_SCHEMA, CREATE_STEPS, SCHEMA_FORBIDDEN, as_permanent_role
 from tenure.core.promises import Promises
 from tenure.runtime import logs
 from tenure.runtime.errors import OTHER_RELEASE_HINT, AuthenticationError, Unavailable, UsageError
@@ -117,7 +117,7 @@ class PostgresStore(Store):
         installations = self._run(_INSTALLATIONS, deadline)
         if not installations:
             self._create(CREATE_SCHEMA, deadline)
-            self._create(schema.SETUP, deadline)
+            self._create(as_permanent_role(schema.SETUP), deadline)
             for (publication,) in self._run(_PUBLICATIONS, deadline):
                 logger.warning(
                     "store.tables_published publication=%s hint=logical replication stops until the subscribers "
@@ -132,7 +132,7 @@ class PostgresStore(Store):
                     OTHER_RELEASE_HINT,
                 )
             if has_outbox == b"f":
-                self._create(schema.OUTBOX_SETUP, deadline)
+                self._create(as_permanent_role(schema.OUTBOX_SETUP), deadline)
         return promises
 
     def _create(self, sql: str, deadline: float) -> None:
@@ -153,7 +153,8 @@ class PostgresStore(Store):
 
     def setup(self) -> str:
         grants = "".join(f"\n-- If another role runs this: {grant}" for grant in schema.GRANTS)
-        return f"{CREATE_SCHEMA};\n\n{schema.SETUP}{grants}"
+        tables = schema.SETUP + CREATE_STEPS.format(table="tenure.tenure_steps")
+        return f"{CREATE_SCHEMA};\n\n{as_permanent_role(tables)};\n{grants}"
 
     def many(self, requests: Sequence[Read | Swap], timeout: float) -> list[Answer]:
         return self._many(requests, time.monotonic() + timeout, _ROW_WAIT_IN_BATCH)

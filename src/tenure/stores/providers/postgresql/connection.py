@@ -86,6 +86,18 @@ def _host_parameters(hosts: list[str]) -> list[str]:
     return parameters
 
 
+def _login_hint(message: str) -> str:
+    """Return advice if the server has refused the login. By default, the message covers tries with and without TLS."""
+    if re.search("authentication failed|no password supplied", message):
+        return "check the user and the password"
+    if not re.search("no pg_hba.conf entry|pg_hba.conf rejects", message):
+        return ""
+    rules = "check that the server's pg_hba.conf admits this host, user and database"
+    if re.search("SSL encryption|SSL on", message):
+        return rules
+    return f"the connection was not encrypted, so use sslmode=require if the server needs TLS, or {rules}"
+
+
 class PostgresConnection:
     """A connection for use by one thread at a time. Close it after any error except ``RolledBack`` or ``Cancelled``.
 
@@ -98,8 +110,8 @@ class PostgresConnection:
         try:
             self._connection = psycopg.connect(**options, autocommit=True, prepare_threshold=None)
         except psycopg.OperationalError as error:
-            if re.search("authentication failed|no password supplied|no pg_hba.conf entry", str(error)):
-                raise AuthenticationError(" ".join(str(error).split()), "check the user and the password") from None
+            if hint := _login_hint(str(error)):
+                raise AuthenticationError(" ".join(str(error).split()), hint) from None
             raise
         self._closing = closing
         self._pq = self._connection.pgconn

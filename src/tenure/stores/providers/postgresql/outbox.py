@@ -17,15 +17,17 @@ from tenure.stores.store import WAITING_LIST
 _IDENTITY: Final = f"""SELECT concat_ws(' ', (extract(epoch FROM pg_postmaster_start_time()) * 1000)::bigint,
     {DATABASE_OID},
     (SELECT oid FROM pg_class WHERE relname = 'tenure_outbox' AND relnamespace = to_regnamespace('tenure')))"""
-# The application's transaction only reads the waiting list, so it locks no row there. It cannot get a serialization
-# failure from it either, because tenure writes the list at the isolation level "read committed".
-_INSERT: Final = f"""WITH added AS (INSERT INTO tenure.tenure_outbox (namespace, job, value)
-        SELECT ?, ?, unnest(string_to_array(?, chr(10))))
-    SELECT pg_notify(client, '{WAITING_LIST} {OUTBOX_LIST}') FROM (
-        SELECT client FROM tenure.tenure_waiting WHERE namespace = ? AND list = '{OUTBOX_LIST}' AND {IS_WAITING}
-        ORDER BY joined DESC LIMIT 1) newest"""
-_ROWS: Final = f"""SELECT id, job, extract(epoch FROM written), value, ({CURRENT_EPOCH}) FROM tenure.tenure_outbox
-    WHERE namespace = $1 AND id > $2 ORDER BY id LIMIT $3"""
+# The application's transaction must not notify. PostgreSQL commits such transactions one at a time, each with its own
+# sync, and refuses to prepare them for a two-phase commit.
+_INSERT: Final = """INSERT INTO tenure.tenure_outbox (namespace, job, value)
+    SELECT ?, ?, unnest(string_to_array(?, chr(10)))"""
+# This writes to no table, so its commit does not wait for the disk.
+_WAKE: Final = f"""SELECT pg_notify(client, '{WAITING_LIST} {OUTBOX_LIST}') FROM (
+    SELECT client FROM tenure.tenure_waiting WHERE namespace = $1 AND list = '{OUTBOX_LIST}' AND {IS_WAITING}
+    ORDER BY joined DESC LIMIT 1) newest"""
+_SELECT: Final = f"SELECT id, job, extract(epoch FROM written), value, ({CURRENT_EPOCH}) FROM tenure.tenure_outbox"
+_ROWS: Final = f"{_SELECT} WHERE namespace = $1 AND id > $2 ORDER BY id LIMIT $3"
+_ROWS_WITH: Final = f"{_SELECT} WHERE namespace = $1 AND job = $2 AND strpos(value, $3) > 0 ORDER BY id LIMIT $4"
 _DELETE: Final = f"""DELETE FROM tenure.tenure_outbox
     WHERE namespace = $1 AND id = ANY (string_to_array($2, ',')::bigint[]) AND ({CURRENT_EPOCH}) = $3"""
 _BACKLOG: Final = (
@@ -46,14 +48,23 @@ class PostgresOutbox:
         self._run = run
 
     def insertion(self, job: str, values: Sequence[str]) -> tuple[str, ...]:
-        return _INSERT, self._namespace, job, "\n".join(values), self._namespace
+        return _INSERT, self._namespace, job, "\n".join(values)
+
+    def wake(self, timeout: float) -> None:
+        self._run(_WAKE, time.monotonic() + timeout, self._namespace)
 
     def identity(self, timeout: float) -> str:
         return str(self._run(_IDENTITY, time.monotonic() + timeout)[0][0].decode())
 
     def rows(self, after: int, limit: int, timeout: float) -> list[OutboxRow]:
+        return self._select(_ROWS, timeout, str(after), str(limit))
+
+    def rows_with(self, job: str, text: str, limit: int, timeout: float) -> list[OutboxRow]:
+        return self._select(_ROWS_WITH, timeout, job, text, str(limit))
+
+    def _select(self, statement: str, timeout: float, *parameters: str) -> list[OutboxRow]:
         deadline = time.monotonic() + timeout
-        while (rows := self._run(_ROWS, deadline, self._namespace, str(after), str(limit))) and not rows[0][-1]:
+        while (rows := self._run(statement, deadline, self._namespace, *parameters)) and not rows[0][-1]:
             self._run(ESTABLISH, deadline)
         return [
             OutboxRow(int(id), job.decode(), float(written), value, epoch.decode())

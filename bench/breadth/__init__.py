@@ -1,0 +1,1 @@
+"""One benchmark of every feature, on every backend and at two sizes."""

@@ -1,0 +1,127 @@
+"""A key that is not being served is a problem, however often its process is restarted. Time is simulated."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+import pytest
+
+import tenure
+from tenure.electors.reports.unfinished_keys import list_unfinished_keys
+from tenure.recipes.supervision import first_calls
+from tenure.recipes.supervision.served_key import ServedKey
+from tests.electors.leadership.support_simulated import Service, problems_during
+from tests.electors.leadership.support_simulated import service as service
+from tests.recipes.support_simulated import start
+
+pytestmark = pytest.mark.shows("V9")
+
+
+async def hangs(key: int) -> None:
+    await asyncio.sleep(3600 if key == 0 else 0)
+
+
+async def raises(key: int) -> None:
+    if key == 0:
+        raise OSError("the tenant's database is gone")
+
+
+async def raises_slowly(key: int) -> None:
+    await asyncio.sleep(40 if key == 0 else 0)
+    await raises(key)
+
+
+async def works(key: int) -> None:
+    pass
+
+
+@pytest.mark.parametrize(
+    ("work", "timeout", "restarts_until_reported"),
+    [(hangs, 60, 1), (raises, 60, 1), (raises_slowly, 60, 1), (hangs, 120, 8)],
+)
+def test_bad_key_is_reported_without_a_gap_until_it_succeeds(
+    service: Service, work: Callable[[int], Awaitable[None]], timeout: int, restarts_until_reported: int
+) -> None:
+    for restart in range(restarts_until_reported + 2):
+        close = start(service, work, pause=10, timeout=timeout)
+        found = problems_during(service, 115)
+        # A single green check would restart the delay of the alert.
+        assert restart < restarts_until_reported or "" not in found
+        close()
+    start(service, works, pause=10, timeout=timeout)
+    service.wait(20)
+    assert problems_during(service, 30) == {""}
+
+
+def test_only_a_few_of_many_failing_keys_are_recorded(service: Service) -> None:
+    start(service, lambda key: raises(0), keys=100, pause=10)
+    service.wait(60)
+    records = service.do(list_unfinished_keys(service.coordinator._requests("elections")))
+    assert len(records) == first_calls.FAILED_KEYS_MAX
+
+
+def test_keys_that_are_never_called_are_reported(service: Service, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def lose_the_turn(key: ServedKey, term: object) -> None:
+        await asyncio.sleep(5)
+
+    with monkeypatch.context() as overloaded:
+        overloaded.setattr(ServedKey, "_call_once", lose_the_turn)
+        start(service, works, pause=10, late_after=120)
+        assert problems_during(service, 130) == {""}
+        service.wait(30)
+        assert problems_during(service, 30) == {"unserved"}
+    service.wait(20)
+    assert problems_during(service, 30) == {""}
+
+
+@pytest.mark.parametrize("kind", ["quiet", "long pause", "long call"])
+def test_quiet_tenants_are_no_problem(service: Service, kind: str) -> None:
+    async def quiet(key: int, stop: tenure.aio.StopEvent) -> None:
+        while not await stop.wait(60):
+            if key == 0:
+                tenure.heartbeat()
+
+    async def long_call(key: int) -> None:
+        for _ in range(10):
+            await asyncio.sleep(30)
+            tenure.heartbeat()
+
+    work, pause = {"quiet": (quiet, None), "long pause": (works, 300), "long call": (long_call, 1)}[kind]
+    close = start(service, work, pause=pause, late_after=120)
+    for _ in range(3):
+        assert problems_during(service, 200) == {""}
+        closing, close = close, start(service, work, pause=pause, late_after=120)
+        service.wait(5)
+        closing()
+
+
+def test_restarts_do_not_always_cut_off_the_same_keys(service: Service) -> None:
+    called = set()
+
+    async def work(key: int) -> None:
+        called.add(key)
+        await asyncio.sleep(2.5)
+
+    for _ in range(12):
+        close = start(service, work, keys=12, pause=300, concurrency=1)
+        service.wait(22)
+        close()
+    assert len(called) == 12
+
+
+def test_long_calls_are_not_reported_when_they_leave_a_replica_that_has_crashed_twice(service: Service) -> None:
+    async def long_call(key: int) -> None:
+        for _ in range(12):
+            await asyncio.sleep(10)
+            tenure.heartbeat()
+
+    for _ in range(2):
+        start(service, works, pause=1)
+        service.wait(5)
+        service.processes[-1].kill()
+        service.wait(15)
+    start(service, long_call, pause=1, timeout=60)
+    service.wait(25)
+    start(service, long_call, pause=1, timeout=60, host="other")
+    assert problems_during(service, 250) == {""}
