@@ -125,3 +125,30 @@ def test_long_calls_are_not_reported_when_they_leave_a_replica_that_has_crashed_
     service.wait(25)
     start(service, long_call, pause=1, timeout=60, host="other")
     assert problems_during(service, 250) == {""}
+
+
+@pytest.mark.parametrize(("other_keys", "next_host"), [(1, "other"), (0, "broken"), (None, "broken")])
+@pytest.mark.parametrize("trial", range(4))
+def test_after_a_slow_error_a_sibling_takes_the_key_only_if_no_other_replica_does(
+    service: Service, other_keys: int | None, next_host: str, trial: int
+) -> None:
+    """The other replica lists the key, does not list it, or does not exist. The owner differs between trials."""
+    calls: list[str] = []
+
+    def work_on(host: str) -> Callable[[int], Awaitable[None]]:
+        async def work(key: int) -> None:
+            calls.append(host)
+            await (raises_slowly if host == "broken" else works)(key)
+
+        return work
+
+    close = start(service, work_on("broken"), keys=1, host="broken", pause=600)
+    service.wait(20)
+    for _ in range(trial + 1):
+        start(service, work_on("broken"), keys=1, host="broken", pause=600)
+    if other_keys is not None:
+        start(service, work_on("other"), keys=other_keys, host="other", pause=600)
+    close()
+    service.wait(20)
+    assert calls[:2] == ["broken", next_host]
+    assert problems_during(service, 10) == {""}

@@ -32,6 +32,7 @@ FOUND = {
     "keys that hang everywhere leave room in their next process": ("elections", "tenants", 54018776),
     "a restart of the only process does not end the page for its hung keys": ("elections", "mixed", 365113349),
     "a key moves before its third slow error": ("elections", "repeated", 365113352),
+    "a key leaves a broken replica whose workers restart between two slow errors": ("elections", "mixed", 182045414),
 }
 
 

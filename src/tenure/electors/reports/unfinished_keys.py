@@ -1,9 +1,9 @@
 """The keys of a supervisor whose calls keep ending without a success, and from when that is a problem.
 
 A process that is killed by a call cannot report it, and one that is restarted forgets its errors. So the holder of a
-key writes a record if its first call is slow or follows repeated crashes, or if the key keeps failing or asks to wait.
-It deletes the record when a call succeeds. If the next holder finds the record, it adds its own call. Healthy keys
-therefore store nothing, however many there are. ``recipes/supervision/first_calls.py`` has the exact rules.
+key writes a record if its first call is slow or follows repeated crashes, or if the key keeps failing, raises slowly or
+asks to wait. It deletes the record when a call succeeds. If the next holder finds the record, it adds its own call.
+Healthy keys therefore store nothing, however many there are. ``recipes/supervision/first_calls.py`` has the rules.
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ class UnfinishedKey(NamedTuple):
             ``since``.
         has_failed: one of the calls has timed out, or they have kept raising.
         late_at: if a call has asked to wait, ``late_after`` after the end of the first wait. Otherwise 0.
+        slow_error_on: the replica on which a call last raised slowly, or an empty string.
     """
 
     supervisor: str
@@ -48,6 +49,7 @@ class UnfinishedKey(NamedTuple):
     in_crash_loop: bool = False
     has_failed: bool = False
     late_at: float = 0.0
+    slow_error_on: str = ""
 
     def followed_by(self, call: UnfinishedKey) -> UnfinishedKey:
         """Add the first call of a later term."""
@@ -59,6 +61,7 @@ class UnfinishedKey(NamedTuple):
             in_crash_loop=self.in_crash_loop or call.in_crash_loop,
             has_failed=self.has_failed,
             late_at=self.late_at,
+            slow_error_on=self.slow_error_on,
         )
 
     def has_waited_too_long(self, now: float) -> bool:

@@ -9,7 +9,8 @@ begins if the supervisor's processes have crashed repeatedly, or if its key alre
 
 A key that keeps failing is recorded too. Otherwise, the health check would pass after each restart of the process until
 the key had failed again, and frequent restarts would keep the alert from firing. The same goes for a key that asks to
-wait. Each new holder would otherwise take its wait for the first one.
+wait. Each new holder would otherwise take its wait for the first one. A slow error is recorded so that the key
+moves to another replica next.
 """
 
 from __future__ import annotations
@@ -67,13 +68,16 @@ class FirstCalls:
     Attributes:
         own_crashes, all_crashes: when processes had crashed before this one started, in its replica and in any.
         unsuccessful: the keys whose records show a lasting failure, or several earlier calls without a success.
+        slow_errors_here: the keys whose last slow error was on this replica, and that have not succeeded since.
     """
 
-    def __init__(self, settings: SupervisorSettings) -> None:
+    def __init__(self, settings: SupervisorSettings, replica: str) -> None:
         self.own_crashes: list[float] = []
         self.all_crashes: list[float] = []
         self.unsuccessful: Set[str] = frozenset()
+        self.slow_errors_here: set[str] = set()
         self._settings = settings
+        self._replica = replica
         self._started_at = settings.now()
         self._unrecorded: dict[str, _FirstCall] = {}
         # The keys that are known to have a record, and when each was last known to be held.
@@ -101,6 +105,21 @@ class FirstCalls:
     def note_failure(self, key: str, token: int, began: float) -> None:
         """Note that a call has timed out, or that the key has kept raising."""
         self._newly_failed[key] = _FirstCall(token, began)
+
+    async def record_slow_error(self, key: str, token: int, began: float) -> None:
+        if key in self._stored or len(self._stored) < RECORDS_MAX:
+            self.slow_errors_here.add(key)
+            await self._record(key, _FirstCall(token, began), slow_error_on=self._replica)
+
+    async def has_slow_error_here(self, key: str) -> bool:
+        """Read the key's record again, because its last holder may have written it just before the handover."""
+        if key in self._stored:
+            with _going_on():
+                found = unfinished_key_in(await self._requests().read_record(self._record_key(key)))
+                if found is not None and found.slow_error_on == self._replica:
+                    self.slow_errors_here.add(key)
+                    return True
+        return False
 
     async def record_wait(self, key: str, token: int, late_at: float, *, is_first: bool, has_worked: bool) -> None:
         """Store from when a waiting key is a problem, unless an earlier holder has stored that.
@@ -135,6 +154,7 @@ class FirstCalls:
                 self._stored.pop(key, None)
                 self._failed.discard(key)
                 self._waiting.discard(key)
+                self.slow_errors_here.discard(key)
 
     async def read(self, held: Set[str]) -> None:
         """Learn of the records that other processes have left."""
@@ -146,6 +166,7 @@ class FirstCalls:
             self._stored = {each.key: held_at.get(each.key, asked_at) for each in found} | written_meanwhile
             self._failed = {each.key for each in found if each.has_failed}
             self._waiting = {each.key for each in found if each.late_at}
+            self.slow_errors_here = {each.key for each in found if each.slow_error_on == self._replica}
             self.unsuccessful = self._failed | {each.key for each in found if each.interrupted >= EXCUSED_CALLS}
 
     async def review(self, listed: Set[str], finished: Set[str]) -> None:
@@ -169,7 +190,7 @@ class FirstCalls:
         room = max(0, FAILED_KEYS_MAX - len(self._failed))
         await asyncio.gather(*(self._record(key, failed[key], has_failed=True) for key in unrecorded[:room]))
 
-    async def _record(self, key: str, call: _FirstCall, *, has_failed: bool = False) -> None:
+    async def _record(self, key: str, call: _FirstCall, *, has_failed: bool = False, slow_error_on: str = "") -> None:
         settings = self._settings
         with _going_on():
             requests = self._requests()
@@ -180,6 +201,8 @@ class FirstCalls:
             if has_failed:
                 unfinished = (earlier or unfinished)._replace(has_failed=True)
                 self._failed.add(key)
+            elif slow_error_on:
+                unfinished = (earlier or unfinished)._replace(slow_error_on=slow_error_on)
             elif earlier is not None:
                 is_restarted = self._started_at + offset > earlier.since
                 in_crash_loop = is_restarted and is_crash_loop(self.own_crashes, call.began)

@@ -39,7 +39,7 @@ class ProcessList:
         self._coordinator = coordinator
         self._name = process_list_lease(name)
         self._node_id = options.node_id if isinstance(options.node_id, str) else coordinator.node_id
-        self._replica = replica_of(coordinator._backend, self._node_id)
+        self.replica = replica_of(coordinator._backend, self._node_id)
         self._lease: AsyncLease | None = None
         self._published: dict[str, object] = {}
 
@@ -48,7 +48,7 @@ class ProcessList:
 
         The metadata of a lease cannot be changed, so a change acquires a new lease and then releases the old one.
         """
-        metadata = {"member": self.id, "replica": self._replica, "aside": is_backing_off, "origin": self._origin}
+        metadata = {"member": self.id, "replica": self.replica, "aside": is_backing_off, "origin": self._origin}
         metadata["failing"] = " ".join(sorted(map(checksum, failing)))
         if self._lease is not None and self._lease.remaining() and metadata == self._published:
             return
@@ -105,7 +105,7 @@ class ProcessList:
             crashes = _since_orderly_exit(periods) if node_id == self._node_id else periods[-1:]
             expiries = [each.until.timestamp() + offset for each in crashes if each.end == "expired" and each.until]
             anywhere += expiries
-            if replica_of(backend, node_id) == self._replica:
+            if replica_of(backend, node_id) == self.replica:
                 here += expiries
         return here, anywhere
 
