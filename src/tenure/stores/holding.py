@@ -47,6 +47,10 @@ LISTEN_AFTER_S: Final = 0.25
 RENEWAL_TIMEOUT_MIN_S: Final = 0.5
 # The maximum time that a renewal waits behind another call, as a fraction of the lease time.
 RENEWAL_WAIT_FRACTION: Final = 0.1
+# A process with more leases than this gathers their renewals for ``GATHER_S``, and runs them as one task. A task for
+# each would take twice the CPU time.
+MANY_LEASES: Final = 256
+GATHER_S: Final = 0.02
 # If acquiring a lease took longer than this fraction of the renewal interval, the lease is renewed immediately.
 LATE_GRANT_FRACTION: Final = 0.25
 # The maximum lease time for the leases that ``acquire_all`` already holds while it waits for the next one. It is short
@@ -87,6 +91,14 @@ def _make_urgent(task: Task[Any], lease: StoreLease) -> None:
     task.stuck_after_s = min(task.stuck_after_s, lease.granted_ms / 1000 * RENEWAL_WAIT_FRACTION)
 
 
+def _has_ended(lease: StoreLease) -> bool:
+    return lease.released_by_holder or lease.can_forget()
+
+
+def _renewal_s(lease: StoreLease) -> float:
+    return lease.lease_ms / 1000 if lease.auto_extend else 0.0
+
+
 def _provisional(spec: AcquireSpec) -> AcquireSpec:
     """Return the options for the short leases that ``acquire_all`` holds while it waits for the remaining ones."""
     return spec._replace(lease_ms=min(spec.lease_ms, PROVISIONAL_MS), min_ms=0, auto_extend=True)
@@ -105,7 +117,9 @@ class Holding:
         self._listen_scheduled = False
         self._crowded: set[str] = set()
         # One full batch for each connection keeps them all busy, and one more is ready to be sent.
-        self._renewals = RenewalQueue(self._begin_renewal, lambda: BATCH_MAX_REQUESTS * (loop.sender.limit + 1))
+        self._renewals = RenewalQueue(
+            self._begin_renewals, lambda: BATCH_MAX_REQUESTS * (loop.sender.limit + 1), self._gather
+        )
         loop.changed = self._changed
         rules.documents.leases_held = held.leases.__len__
 
@@ -377,10 +391,10 @@ class Holding:
 
     def _confirm(self, lease: StoreLease, rule: Rule[LossReason | None]) -> Rule[bool]:
         """Check a lease with ``rule``, update the local state, and return whether the lease is still held."""
-        if lease.released_by_holder or lease.can_forget():
+        if _has_ended(lease):
             return False
         reason = yield from rule
-        if lease.released_by_holder or lease.can_forget():
+        if _has_ended(lease):
             return False
         if reason is not None:
             self.held.lose(lease, reason)
@@ -399,27 +413,73 @@ class Holding:
             lease.renewing = True
             self._renewals.add(lease, lease.deadline())
 
-    def _begin_renewal(self, lease: StoreLease) -> None:
+    def _renews_together(self) -> bool:
+        return len(self.held.leases) > MANY_LEASES and self.loop.sender.batches and not self.loop.stopped
+
+    def _gather(self, begin: Callable[[], None]) -> None:
+        if self._renews_together():
+            self.loop.call_later(GATHER_S, begin)
+        else:
+            begin()
+
+    def _begin_renewals(self, leases: list[StoreLease]) -> None:
+        together = []
+        for lease in leases:
+            # The leases of one name share a document, and ``Documents.change`` combines their writes.
+            if self._renews_together() and lease.hold.entry.max_leaders == 1:
+                together.append(lease)
+            else:
+                self._renew_alone(lease)
+        for start in range(0, len(together), BATCH_MAX_REQUESTS):
+            self._renew_together(together[start : start + BATCH_MAX_REQUESTS])
+
+    def _renew_together(self, leases: list[StoreLease]) -> None:
+        """Make one attempt. Each lease that it does not renew, for whatever reason, then gets a task of its own."""
+        left = dict.fromkeys(leases)
+
+        def rule(task: Task[None]) -> Rule[None]:
+            held = {each.name: each for each in leases if not _has_ended(each)}.values()
+            results = yield from self.rules.renew_together([(each.hold, _renewal_s(each)) for each in held])
+            for lease, is_renewed in zip(held, results, strict=True):
+                if is_renewed and not _has_ended(lease):
+                    self._prolong(lease)
+                    lease.renewed_at = self.loop.clock()
+                    self._end_renewal(lease)
+                    del left[lease]
+
+        def ended(error: BaseException | None) -> None:
+            for lease in left:
+                self._renew_alone(lease)
+
+        task = self.spawn(f"renew {len(leases)} leases", rule)
+        self._prepare_renewal(task, min(leases, key=lambda each: each.granted_ms))
+        task.wanted = lambda: False
+        task.ended = ended
+
+    def _renew_alone(self, lease: StoreLease) -> None:
         def should_retry() -> bool:
             # Retries do not count, so leases on a failed shard of the store cannot hold up the others.
             self._renewals.make_room(lease)
             return lease.key in self.held.leases
 
-        def ended(error: BaseException | None) -> None:
-            lease.renewing = False
-            self._renewals.make_room(lease)
-
         if self.loop.stopped:
             return
-        seconds = lease.lease_ms / 1000 if lease.auto_extend else 0.0
+        seconds = _renewal_s(lease)
         task = self.spawn(f"renew {lease.shown!r}", lambda _: self._renew(lease, seconds, False), lease.deadline())
+        self._prepare_renewal(task, lease)
+        task.wanted = should_retry
+        task.ended = lambda error: self._end_renewal(lease)
+
+    def _prepare_renewal(self, task: Task[Any], lease: StoreLease) -> None:
         # Use a short timeout, so that there is time to retry on a new connection if this one is dead.
         task.timeout_s = min(self.timeout_s, max(RENEWAL_TIMEOUT_MIN_S, lease.granted_ms / 1000 * RENEW_AT))
         task.retry_max_s = min(task.retry_max_s, lease.granted_ms / 1000 / 20)
-        task.wanted = should_retry
-        task.ended = ended
         task.background = True
         _make_urgent(task, lease)
+
+    def _end_renewal(self, lease: StoreLease) -> None:
+        lease.renewing = False
+        self._renewals.make_room(lease)
 
     def extend(self, lease: LeaseState, lease_ms: int) -> Task[ExtendOutcome]:
         assert isinstance(lease, StoreLease)

@@ -20,30 +20,46 @@ class RenewalQueue(Generic[T]):
     So a short lease never waits for the renewals of longer ones, which may hang for longer than it lasts.
 
     Args:
-        begin: starts the renewal of a lease on a later iteration of the loop.
+        begin: starts the renewals of some leases on a later iteration of the loop.
+        schedule: calls a function now, or after a moment in which more renewals can become due.
     """
 
-    def __init__(self, begin: Callable[[T], object], limit: Callable[[], int]) -> None:
+    def __init__(
+        self,
+        begin: Callable[[list[T]], object],
+        limit: Callable[[], int],
+        schedule: Callable[[Callable[[], None]], object],
+    ) -> None:
         self._begin = begin
         self._limit = limit
+        self._schedule = schedule
+        self._is_scheduled = False
         self._waiting: list[tuple[float, int, T]] = []
         self._running: dict[T, float] = {}
         self._numbers = itertools.count()
 
     def add(self, lease: T, deadline: float) -> None:
         heapq.heappush(self._waiting, (deadline, next(self._numbers), lease))
-        self._fill()
+        self._fill_soon()
 
     def make_room(self, lease: T) -> None:
         """Stop counting the renewal of a lease. Idempotent."""
         self._running.pop(lease, None)
-        self._fill()
+        self._fill_soon()
+
+    def _fill_soon(self) -> None:
+        if self._waiting and not self._is_scheduled:
+            self._is_scheduled = True
+            self._schedule(self._fill)
 
     def _fill(self) -> None:
+        self._is_scheduled = False
+        leases = []
         while self._waiting and self._has_room(self._waiting[0][0]):
             deadline, _, lease = heapq.heappop(self._waiting)
             self._running[lease] = deadline
-            self._begin(lease)
+            leases.append(lease)
+        self._begin(leases)
 
     def _has_room(self, deadline: float) -> bool:
         limit = self._limit()

@@ -113,6 +113,11 @@ class Sender:
         self._timer: tuple[float, Timer] | None = None
         self._parallel_at: float | None = None
 
+    @property
+    def batches(self) -> bool:
+        """Whether one call can carry several requests."""
+        return self._batches
+
     def add(self, *batch: PendingRequest) -> None:
         if not (self._in_flight or self._paused):
             self._busy_since = self._loop.clock()

@@ -11,6 +11,7 @@ import pytest
 
 from tenure.runtime.errors import Unavailable
 from tenure.stores import renewals
+from tenure.stores.holding import MANY_LEASES
 from tests.simulation.elections.world import Machines
 
 pytestmark = [pytest.mark.quick, pytest.mark.shows("V41")]
@@ -48,6 +49,44 @@ def holder(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> I
         yield holder
 
 
+@pytest.fixture(params=range(4))
+def busy_holder(request: pytest.FixtureRequest) -> Iterator[tuple[Holder, list[Any]]]:
+    """A holder with so many leases that it renews them together."""
+    with contextlib.closing(Holder(request.param)) as holder:
+        holder.backends[0].loop.sender._batches = True
+        yield holder, holder.acquire("tenant", MANY_LEASES + 44)
+
+
+def test_many_renewals_share_few_tasks(busy_holder: tuple[Holder, list[Any]]) -> None:
+    holder, leases = busy_holder
+    assert 0 < holder.most_renewals_within(15) <= len(leases) / 20
+    assert not any(each.lost.is_set() for each in leases)
+
+
+def test_only_the_troubled_leases_of_a_shared_task_are_lost(busy_holder: tuple[Holder, list[Any]]) -> None:
+    def execute(process: object, request: Any) -> Any:
+        return Unavailable("no") if getattr(request, "key", "") == "n/tenant/1" else working(process, request)
+
+    holder, leases = busy_holder
+    server: Any = holder._server
+    # Otherwise a notification would report the revocation before the renewal finds it.
+    server.notifies = False
+    working, server._execute = server._execute, execute
+    process, other = holder.connect("other")
+    holder.complete(process.spawn(other.revoke("tenant/2")))
+    waiting = process.spawn(other.acquire("tenant/3", wait_time=12))
+    holder.most_renewals_within(15)
+    assert [each.name for each in leases if each.lost.is_set()] == ["tenant/1", "tenant/2"]
+    assert waiting.result() is None
+
+
+def test_many_leases_survive_dropped_requests(busy_holder: tuple[Holder, list[Any]]) -> None:
+    holder, leases = busy_holder
+    holder.process.cut_off_until = holder.timeline.now + 4
+    holder.most_renewals_within(20)
+    assert not any(each.lost.is_set() for each in leases)
+
+
 def test_renewals_that_are_due_together_take_turns_and_all_succeed(holder: Holder) -> None:
     leases = holder.acquire("tenant", 100)
     assert holder.most_renewals_within(30) == holder.running_max
@@ -69,7 +108,7 @@ def test_leases_on_a_failed_shard_do_not_hold_up_the_others(holder: Holder) -> N
 
 def test_lease_waits_only_for_those_that_expire_no_later() -> None:
     begun: list[str] = []
-    queue = renewals.RenewalQueue[str](begun.append, lambda: 1)
+    queue = renewals.RenewalQueue[str](begun.extend, lambda: 1, lambda fill: fill())
     for lease, deadline in {"hung": 50, "long": 60, "short": 2, "next short": 3}.items():
         queue.add(lease, deadline)
     assert begun == ["hung", "short"]

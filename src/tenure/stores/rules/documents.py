@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import math
 from collections import OrderedDict, deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Generic, NamedTuple, Protocol, TypeVar
 
@@ -479,6 +479,33 @@ class Documents:
             raise own_edit.error
         return own_edit.result
 
+    def change_cached(self, edits: Mapping[str, Callable[[Draft[Any]], T]]) -> Rule[dict[str, Changed[Any, T]]]:
+        """Try each edit once on its cached document, and send all the writes together.
+
+        Return the results of those that were written. The other keys need ``change``, which handles everything else.
+        """
+        began = self.clock()
+        writes: list[tuple[Swap, deque[object], Body, T]] = []
+        for key, edit in edits.items():
+            # A document that this process is changing is not in the cache.
+            seen, before = self._cache.get(key, (None, None))
+            if seen is None or before is None or before.streak >= BUSY_STREAK or key in self._waiting:
+                continue
+            draft = Draft(copy(before), seen)
+            value = edit(draft)
+            if draft.body != before and self.reading_age() <= CLOCK_READING_MAX_AGE_S:
+                swap = self.write(key, draft)
+                del self._cache[key]
+                writes.append((swap, self._note_unanswered(swap), draft.body, value))
+        answers = (yield from self.swap_all([each[0] for each in writes])) if writes else []
+        changed = {}
+        for (swap, versions, body, value), (swapped, seen) in zip(writes, answers, strict=True):
+            self._note_answered(swap, versions)
+            if swapped:
+                changed[swap.key] = Changed(value, body, seen.epoch, began)
+                _remember(self._cache, swap.key, (seen, body), self.leases_held())
+        return changed
+
     def _claim_edits(self, key: str, combiner: _Edit, room: int) -> list[_Edit]:
         """Take up to ``room`` queued edits to include in this task's write, even from a failed or stuck task."""
         waiting = (each for each in self._waiting.get(key, ()) if not each.done and each.combiner is not combiner)
@@ -555,19 +582,26 @@ class Documents:
 
     def _send(self, swap: Swap, race: Race, writers: list[_Edit]) -> Rule[tuple[bool, Seen]]:
         """Send a conditional write, and keep it in ``_unanswered`` until a response arrives."""
-        versions = self._unanswered.get(swap.key) or deque(maxlen=UNANSWERED_KEPT)
-        _remember(self._unanswered, swap.key, versions)
-        versions.append(swap.version)
+        versions = self._note_unanswered(swap)
         for each in writers:
             each.unanswered += 1
         answer = yield from self.compete(swap, race)
         for each in writers:
             each.unanswered -= 1
+        self._note_answered(swap, versions)
+        return answer
+
+    def _note_unanswered(self, swap: Swap) -> deque[object]:
+        versions = self._unanswered.get(swap.key) or deque(maxlen=UNANSWERED_KEPT)
+        _remember(self._unanswered, swap.key, versions, self.leases_held())
+        versions.append(swap.version)
+        return versions
+
+    def _note_answered(self, swap: Swap, versions: deque[object]) -> None:
         if swap.version in versions:
             versions.remove(swap.version)
         if not versions and self._unanswered.get(swap.key) is versions:
             del self._unanswered[swap.key]
-        return answer
 
     # Contention handling. See ``contention.py``.
 

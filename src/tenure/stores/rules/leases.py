@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
@@ -16,6 +17,7 @@ from tenure.stores.rules.bodies import NameBody, RecordBody, Stamp, StoredEvent,
 from tenure.stores.rules.documents import WAKE_ALL, Changed, Documents, Draft
 from tenure.stores.rules.grace import Grace
 from tenure.stores.rules.names import (
+    NAMES,
     NOTES_MAX_BYTES,
     Names,
     check_room,
@@ -37,6 +39,9 @@ LAZY_RELEASE_S: Final = 60.0
 REVOKED_TRANSACTION_S: Final = 2.0
 # A renewal may pause to let other clients write, but for no more than this fraction of the lease's remaining time.
 RENEWAL_PAUSE: Final = 0.25
+
+# The holder's new entry and the end of its lease, or why it has none.
+_Renewed = tuple[StoredHolder, float] | LossReason
 
 
 class LastWrite(NamedTuple):
@@ -134,10 +139,21 @@ class LeaseRules:
 
     def renew(self, hold: Hold, seconds: float, *, manual: bool = False) -> Rule[LossReason | None]:
         """Extend a lease to at least ``seconds`` from now. Return None on success, or the reason that it was lost."""
-        clock = self.documents.clock
+        pause_max_s = (hold.deadline - self.documents.clock()) * RENEWAL_PAUSE
+        done = yield from self.names.change(hold.name, self._renewal(hold, seconds, manual), pause_max_s)
+        return self._renewed(hold, done)
 
-        def edit(draft: Draft[NameBody]) -> tuple[StoredHolder, float] | LossReason:
-            now = clock()
+    def renew_together(self, holds: Sequence[tuple[Hold, float]]) -> Rule[list[bool]]:
+        """Try once to renew leases with different names. Return for each whether it is done, or needs ``renew``."""
+        edits = {NAMES + hold.name: self._renewal(hold, seconds, False) for hold, seconds in holds}
+        assert len(edits) == len(holds)
+        changed = yield from self.documents.change_cached(edits)
+        results = [(hold, changed.get(NAMES + hold.name)) for hold, _ in holds]
+        return [done is not None and self._renewed(hold, done) is None for hold, done in results]
+
+    def _renewal(self, hold: Hold, seconds: float, manual: bool) -> Callable[[Draft[NameBody]], _Renewed]:
+        def edit(draft: Draft[NameBody]) -> _Renewed:
+            now = self.documents.clock()
             mine = self._live_entry(hold, draft)
             if isinstance(mine, LossReason):
                 return mine
@@ -153,10 +169,12 @@ class LeaseRules:
                 waiters.wake_first(draft)
             return mine, hold.end
 
-        done = yield from self.names.change(hold.name, edit, (hold.deadline - clock()) * RENEWAL_PAUSE)
+        return edit
+
+    def _renewed(self, hold: Hold, done: Changed[NameBody, _Renewed]) -> LossReason | None:
         if isinstance(done.value, LossReason):
             return done.value
-        if clock() >= hold.deadline:
+        if self.documents.clock() >= hold.deadline:
             return LossReason.EXPIRED
         (hold.entry, end) = done.value
         hold.epoch = done.epoch
