@@ -152,3 +152,32 @@ def test_after_a_slow_error_a_sibling_takes_the_key_only_if_no_other_replica_doe
     service.wait(20)
     assert calls[:2] == ["broken", next_host]
     assert problems_during(service, 10) == {""}
+
+
+@pytest.mark.parametrize("trial", range(3))
+def test_key_returns_to_a_repaired_replica_if_it_fails_at_once_on_the_other(service: Service, trial: int) -> None:
+    repaired_at = service.timeline.now + 100
+    successes: list[int] = []
+
+    async def recovers(key: int) -> None:
+        await (raises_slowly if service.timeline.now < repaired_at else works)(key)
+        successes.append(key)
+
+    start(service, recovers, keys=1, host="slow", pause=10)
+    service.wait(20)
+    start(service, raises, keys=1, host=f"wrong-password-{trial}", pause=10)
+    service.wait(400)
+    assert successes
+
+
+def test_slow_errors_after_a_success_store_no_records(service: Service) -> None:
+    """A record would count the failed call as an interrupted one, and any number of keys may fail together."""
+    has_worked: set[int] = set()
+
+    async def work(key: int) -> None:
+        await (raises_slowly(0) if key in has_worked else works(key))
+        has_worked.add(key)
+
+    start(service, work, keys=20, pause=10)
+    service.wait(70)
+    assert not service.do(list_unfinished_keys(service.coordinator._requests("elections")))

@@ -1,9 +1,9 @@
 """The keys of a supervisor whose calls keep ending without a success, and from when that is a problem.
 
 A process that is killed by a call cannot report it, and one that is restarted forgets its errors. So the holder of a
-key writes a record if its first call is slow or follows repeated crashes, or if the key keeps failing, raises slowly or
-asks to wait. It deletes the record when a call succeeds. If the next holder finds the record, it adds its own call.
-Healthy keys therefore store nothing, however many there are. ``recipes/supervision/first_calls.py`` has the rules.
+key writes a record if its first call is slow or follows repeated crashes, or if the key keeps failing or asks to wait.
+It deletes the record when a call succeeds. If the next holder finds the record, it adds its own call. Healthy keys
+therefore store nothing, however many there are. ``recipes/supervision/first_calls.py`` has the exact rules.
 """
 
 from __future__ import annotations

@@ -9,8 +9,8 @@ begins if the supervisor's processes have crashed repeatedly, or if its key alre
 
 A key that keeps failing is recorded too. Otherwise, the health check would pass after each restart of the process until
 the key had failed again, and frequent restarts would keep the alert from firing. The same goes for a key that asks to
-wait. Each new holder would otherwise take its wait for the first one. A slow error is recorded so that the key
-moves to another replica next.
+wait. Each new holder would otherwise take its wait for the first one. A slow error is added to an existing
+record, so that the key moves to another replica next.
 """
 
 from __future__ import annotations
@@ -106,10 +106,14 @@ class FirstCalls:
         """Note that a call has timed out, or that the key has kept raising."""
         self._newly_failed[key] = _FirstCall(token, began)
 
-    async def record_slow_error(self, key: str, token: int, began: float) -> None:
-        if key in self._stored or len(self._stored) < RECORDS_MAX:
-            self.slow_errors_here.add(key)
-            await self._record(key, _FirstCall(token, began), slow_error_on=self._replica)
+    async def record_slow_error(self, key: str) -> None:
+        """Name this replica in the key's record. A key without one has succeeded in this term, and gets none."""
+        if key in self._stored:
+            with _going_on():
+                requests = self._requests()
+                if earlier := unfinished_key_in(await requests.read_record(self._record_key(key))):
+                    self.slow_errors_here.add(key)
+                    await self._write(requests, earlier._replace(slow_error_on=self._replica))
 
     async def has_slow_error_here(self, key: str) -> bool:
         """Read the key's record again, because its last holder may have written it just before the handover."""
@@ -190,7 +194,7 @@ class FirstCalls:
         room = max(0, FAILED_KEYS_MAX - len(self._failed))
         await asyncio.gather(*(self._record(key, failed[key], has_failed=True) for key in unrecorded[:room]))
 
-    async def _record(self, key: str, call: _FirstCall, *, has_failed: bool = False, slow_error_on: str = "") -> None:
+    async def _record(self, key: str, call: _FirstCall, *, has_failed: bool = False) -> None:
         settings = self._settings
         with _going_on():
             requests = self._requests()
@@ -201,8 +205,6 @@ class FirstCalls:
             if has_failed:
                 unfinished = (earlier or unfinished)._replace(has_failed=True)
                 self._failed.add(key)
-            elif slow_error_on:
-                unfinished = (earlier or unfinished)._replace(slow_error_on=slow_error_on)
             elif earlier is not None:
                 is_restarted = self._started_at + offset > earlier.since
                 in_crash_loop = is_restarted and is_crash_loop(self.own_crashes, call.began)
