@@ -416,9 +416,9 @@ class Holding:
     def _renews_together(self) -> bool:
         return len(self.held.leases) > MANY_LEASES and self.loop.sender.batches and not self.loop.stopped
 
-    def _gather(self, begin: Callable[[], None]) -> None:
+    def _gather(self, begin: Callable[[], None], is_backlog: bool) -> None:
         if self._renews_together():
-            self.loop.call_later(GATHER_S, begin)
+            self.loop.call_later(0.0 if is_backlog else GATHER_S, begin)
         else:
             begin()
 
@@ -450,6 +450,8 @@ class Holding:
         def ended(error: BaseException | None) -> None:
             for lease in left:
                 self._renew_alone(lease)
+                if error is not None:
+                    self._renewals.make_room(lease)
 
         task = self.spawn(f"renew {len(leases)} leases", rule)
         self._prepare_renewal(task, min(leases, key=lambda each: each.granted_ms))

@@ -21,14 +21,15 @@ class RenewalQueue(Generic[T]):
 
     Args:
         begin: starts the renewals of some leases on a later iteration of the loop.
-        schedule: calls a function now, or after a moment in which more renewals can become due.
+        schedule: calls a function now, or after a moment in which more renewals can become due. Its second
+            argument says that renewals are waiting for room, and so should not wait any longer.
     """
 
     def __init__(
         self,
         begin: Callable[[list[T]], object],
         limit: Callable[[], int],
-        schedule: Callable[[Callable[[], None]], object],
+        schedule: Callable[[Callable[[], None], bool], object],
     ) -> None:
         self._begin = begin
         self._limit = limit
@@ -40,17 +41,17 @@ class RenewalQueue(Generic[T]):
 
     def add(self, lease: T, deadline: float) -> None:
         heapq.heappush(self._waiting, (deadline, next(self._numbers), lease))
-        self._fill_soon()
+        self._fill_soon(is_backlog=False)
 
     def make_room(self, lease: T) -> None:
         """Stop counting the renewal of a lease. Idempotent."""
         self._running.pop(lease, None)
-        self._fill_soon()
+        self._fill_soon(is_backlog=True)
 
-    def _fill_soon(self) -> None:
+    def _fill_soon(self, *, is_backlog: bool) -> None:
         if self._waiting and not self._is_scheduled:
             self._is_scheduled = True
-            self._schedule(self._fill)
+            self._schedule(self._fill, is_backlog)
 
     def _fill(self) -> None:
         self._is_scheduled = False

@@ -80,11 +80,26 @@ def test_only_the_troubled_leases_of_a_shared_task_are_lost(busy_holder: tuple[H
     assert waiting.result() is None
 
 
-def test_many_leases_survive_dropped_requests(busy_holder: tuple[Holder, list[Any]]) -> None:
-    holder, leases = busy_holder
-    holder.process.cut_off_until = holder.timeline.now + 4
-    holder.most_renewals_within(20)
-    assert not any(each.lost.is_set() for each in leases)
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("count", "lease_s", "round_trip_s", "cut_off_s", "has_waiters"),
+    [(1500, 10, 0.02, 4, False), (600, 3, 0.3, 0, True)],
+)
+def test_many_leases_survive_dropped_requests_and_writes_of_waiters(
+    count: int, lease_s: float, round_trip_s: float, cut_off_s: float, has_waiters: bool
+) -> None:
+    with contextlib.closing(Holder(2)) as holder:
+        server: Any = holder._server
+        holder.backends[0].loop.sender._batches = server._batches = True
+        leases = holder.acquire("tenant", count, lease_s)
+        process, other = holder.connect("other")
+        server._network.delay_s = lambda sender: round_trip_s / 2 if sender is holder.process else 0.002
+        holder.complete(process.spawn(asyncio.sleep(1.9 if has_waiters else 3)))
+        holder.process.cut_off_until = holder.timeline.now + cut_off_s
+        for lease in leases if has_waiters else ():
+            process.spawn(other.acquire(lease.name, wait_time=100))
+        holder.complete(process.spawn(asyncio.sleep(1.5 * lease_s)))
+        assert not any(each.lost.is_set() for each in leases)
 
 
 def test_renewals_that_are_due_together_take_turns_and_all_succeed(holder: Holder) -> None:
@@ -108,7 +123,7 @@ def test_leases_on_a_failed_shard_do_not_hold_up_the_others(holder: Holder) -> N
 
 def test_lease_waits_only_for_those_that_expire_no_later() -> None:
     begun: list[str] = []
-    queue = renewals.RenewalQueue[str](begun.extend, lambda: 1, lambda fill: fill())
+    queue = renewals.RenewalQueue[str](begun.extend, lambda: 1, lambda fill, is_backlog: fill())
     for lease, deadline in {"hung": 50, "long": 60, "short": 2, "next short": 3}.items():
         queue.add(lease, deadline)
     assert begun == ["hung", "short"]

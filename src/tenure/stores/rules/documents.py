@@ -251,7 +251,7 @@ class Documents:
         self.epoch_changes = 0
         self.write_log = WriteLog()
         self.records = RecordCache(enabled=not reuses_versions)
-        self._cache: OrderedDict[str, tuple[Seen, Body]] = OrderedDict()
+        self._cache: OrderedDict[str, tuple[Seen, Body | None]] = OrderedDict()
         self._waiting: dict[str, dict[_Edit, None]] = {}
         # For each key, the expected versions of the conditional writes that have not received a response.
         self._unanswered: OrderedDict[str, deque[object]] = OrderedDict()
@@ -503,7 +503,8 @@ class Documents:
             self._note_answered(swap, versions)
             if swapped:
                 changed[swap.key] = Changed(value, body, seen.epoch, began)
-                _remember(self._cache, swap.key, (seen, body), self.leases_held())
+            if swap.key not in self._cache:
+                _remember(self._cache, swap.key, (seen, body if swapped else None), self.leases_held())
         return changed
 
     def _claim_edits(self, key: str, combiner: _Edit, room: int) -> list[_Edit]:
@@ -516,7 +517,7 @@ class Documents:
 
     def _write_combined(self, kind: type[B], key: str, edits: list[_Edit]) -> Rule[None]:
         """Write the edits in a combined swap, retrying until each is finished or has been claimed by another task."""
-        seen, cached = self._cache.pop(key, None) or (Seen(None, None, None, self.epoch or ""), None)
+        seen, cached = self._cache.pop(key, (Seen(None, None, None, self.epoch or ""), None))
         combined = _Combined(key, edits[0], edits, Race(min([each.pause_max_s for each in edits])), seen, cached)
         while combined.keep_pending():
             if self.reading_age() > CLOCK_READING_MAX_AGE_S:
@@ -545,7 +546,7 @@ class Documents:
             confirmed = yield from self._try_swap(combined, draft, outcomes, began)
         if confirmed:
             combined.finish(outcomes, draft.body, began)
-            entry: tuple[Seen, Body] = (combined.seen, draft.body)
+            entry: tuple[Seen, Body | None] = (combined.seen, draft.body)
             _remember(self._cache, key, entry, self.leases_held())
 
     def _try_swap(self, combined: _Combined, draft: Draft[B], outcomes: list[_Outcome], began: float) -> Rule[bool]:

@@ -146,7 +146,6 @@ class LeaseRules:
     def renew_together(self, holds: Sequence[tuple[Hold, float]]) -> Rule[list[bool]]:
         """Try once to renew leases with different names. Return for each whether it is done, or needs ``renew``."""
         edits = {NAMES + hold.name: self._renewal(hold, seconds, False) for hold, seconds in holds}
-        assert len(edits) == len(holds)
         changed = yield from self.documents.change_cached(edits)
         results = [(hold, changed.get(NAMES + hold.name)) for hold, _ in holds]
         return [done is not None and self._renewed(hold, done) is None for hold, done in results]
