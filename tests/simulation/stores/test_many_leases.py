@@ -70,13 +70,13 @@ def test_only_the_troubled_leases_of_a_shared_task_are_lost(busy_holder: tuple[H
     holder, leases = busy_holder
     server: Any = holder._server
     # Otherwise a notification would report the revocation before the renewal finds it.
-    server.notifies = False
+    holder.backends[0].loop.changed = lambda key: None
     working, server._execute = server._execute, execute
     process, other = holder.connect("other")
-    holder.complete(process.spawn(other.revoke("tenant/2")))
-    waiting = process.spawn(other.acquire("tenant/3", wait_time=12))
+    holder.complete(process.spawn(other.revoke("tenant/200")))
+    waiting = process.spawn(other.acquire("tenant/201", wait_time=12))
     holder.most_renewals_within(15)
-    assert [each.name for each in leases if each.lost.is_set()] == ["tenant/1", "tenant/2"]
+    assert [each.name for each in leases if each.lost.is_set()] == ["tenant/1", "tenant/200"]
     assert waiting.result() is None
 
 
