@@ -33,6 +33,7 @@ FOUND = {
     "a restart of the only process does not end the page for its hung keys": ("elections", "mixed", 365113349),
     "a key moves before its third slow error": ("elections", "repeated", 365113352),
     "a key leaves a broken replica whose workers restart between two slow errors": ("elections", "mixed", 182045414),
+    "health stays red between a blocked event loop and the next hang": ("elections", "supervisor", 306050536),
 }
 
 
