@@ -181,3 +181,23 @@ def test_slow_errors_after_a_success_store_no_records(service: Service) -> None:
     start(service, work, keys=20, pause=10)
     service.wait(70)
     assert not service.do(list_unfinished_keys(service.coordinator._requests("elections")))
+
+
+def test_other_replica_gets_only_the_next_chance_after_a_slow_error(service: Service) -> None:
+    """New workers of a replica with a wrong password would otherwise always be the first to adopt the key."""
+    calls: list[int] = []
+
+    async def fails_once(key: int) -> None:
+        calls.append(key)
+        await (raises_slowly if len(calls) == 1 else works)(key)
+
+    close = start(service, fails_once, keys=1, host="healthy", pause=10)
+    service.wait(20)
+    workers = [start(service, raises, keys=1, host="wrong-password", pause=10) for _ in range(4)]
+    close()
+    start(service, fails_once, keys=1, host="healthy", pause=10)
+    for _ in range(4):
+        service.wait(15)
+        workers.pop(0)()
+        workers.append(start(service, raises, keys=1, host="wrong-password", pause=10))
+    assert len(calls) > 1

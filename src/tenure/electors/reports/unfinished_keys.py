@@ -35,7 +35,7 @@ class UnfinishedKey(NamedTuple):
             ``since``.
         has_failed: one of the calls has timed out, or they have kept raising.
         late_at: if a call has asked to wait, ``late_after`` after the end of the first wait. Otherwise 0.
-        slow_error_on: the replica on which a call last raised slowly, or an empty string.
+        slow_error_on: the replica on which a call has raised slowly, until another replica makes a call.
     """
 
     supervisor: str

@@ -209,6 +209,9 @@ class FirstCalls:
                 is_restarted = self._started_at + offset > earlier.since
                 in_crash_loop = is_restarted and is_crash_loop(self.own_crashes, call.began)
                 unfinished = earlier.followed_by(unfinished._replace(in_crash_loop=in_crash_loop))
+            if unfinished.slow_error_on != self._replica:
+                # This replica has had its chance, and may be the broken one.
+                unfinished = unfinished._replace(slow_error_on="")
             await self._write(requests, unfinished)
 
     async def _write(self, requests: Requests, unfinished: UnfinishedKey) -> None:
