@@ -47,13 +47,30 @@ def test_forked_child_can_close_but_not_serve_parents_services() -> None:
         import ctypes, signal
         # If another thread requested the GIL just before the fork, the child would wait for it forever.
         sys.setswitchinterval(100)
+
+        def fork_without_hooks():
+            # A thread that was waiting for the GIL can still leave it unusable in the child, before tenure runs there.
+            for _ in range(5):
+                reader, writer = os.pipe()
+                if (child := ctypes.PyDLL(None).fork()) == 0:
+                    signal.alarm(5)
+                    for _ in range(100):
+                        time.sleep(0)
+                    os.write(writer, b"usable")
+                    return 0
+                os.close(writer)
+                if os.read(reader, 6):
+                    return child
+                os.waitpid(child, 0)
+            raise SystemExit("no child could use the GIL")
+
         coordinator = tenure.local()
         schedule = tenure.scheduled(coordinator, "a", every=3600)(print)
         supervisor = tenure.Supervisor(coordinator, list, print, refresh=60)
         latch = tenure.LeaderLatch(coordinator, "b")
         with schedule, supervisor, latch:
             latch.wait()
-            if (child := ctypes.PyDLL(None).fork()) == 0:
+            if (child := fork_without_hooks()) == 0:
                 signal.alarm(20)
                 for thing in (schedule, supervisor, latch):
                     try:
