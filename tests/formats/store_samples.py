@@ -20,15 +20,16 @@ from tenure.stores.providers import _redis_script, redis, sqlite
 from tenure.stores.providers.postgresql import outbox, schema, take
 from tenure.stores.providers.postgresql.batch import RequestBatch
 from tenure.stores.rules import bodies as b
+from tenure.stores.rules.holders import Stamp, StoredHolder
 from tenure.stores.store import Document, Read, Swap
 
 STORED = Path(__file__).with_name("stores.json")
 WRITE_ID = "0a1b"
 
-STAMP = b.Stamp("s1", 10.0, 110.5, 111.5, "0b0071d0", 60.5)
+STAMP = Stamp("s1", 10.0, 110.5, 111.5, "0b0071d0", 60.5)
 LOSS = Loss(1.5, 2.5, 3, copy=True, only_leases=True)
 EVENT = b.StoredEvent(9, "granted", 100.5, 1, 7, "completed", "1.4 beta", "host é:1")
-HOLDER = b.StoredHolder("a1", 7, 1, "host:1", 2, 10.0, 100.5, STAMP, '{"a":1}', 3.25, ("key",), True, True, True)
+HOLDER = StoredHolder("a1", 7, 1, "host:1", 2, 10.0, 100.5, STAMP, '{"a":1}', 3.25, ("key",), True, True, True)
 BODIES: list[b.Body] = [
     b.Body(100.5, 101.5, 2),
     b.NameBody(

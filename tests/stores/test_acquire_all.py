@@ -10,7 +10,8 @@ import pytest
 
 import tenure
 from tenure.stores.providers.memory import MemoryStore
-from tenure.stores.rules.bodies import NameBody, StoredHolder
+from tenure.stores.rules.bodies import NameBody
+from tenure.stores.rules.holders import StoredHolder
 from tenure.stores.rules.names import NAMES
 from tests.stores.support_memory import coordinator as coordinator
 from tests.stores.support_memory import frequent_renewals as frequent_renewals

@@ -20,8 +20,9 @@ from tenure.stores import Seen, Swap, holding, lookup
 from tenure.stores.backend import StoreBackend
 from tenure.stores.providers.memory import MemoryStore
 from tenure.stores.rules import sweep
-from tenure.stores.rules.bodies import Body, NameBody, RecordBody, Stamp, StoredHolder
+from tenure.stores.rules.bodies import Body, NameBody, RecordBody
 from tenure.stores.rules.documents import Draft
+from tenure.stores.rules.holders import Stamp, StoredHolder
 from tenure.stores.rules.names import NOTES_MAX_BYTES
 from tenure.stores.rules.requests import Rule
 from tenure.stores.runner import StoreLoop

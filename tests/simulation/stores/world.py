@@ -22,7 +22,8 @@ from typing import Any
 from unittest import mock
 
 from tenure.stores import FIRST_EPOCH, Document, Read, Seen, Swap
-from tenure.stores.rules.bodies import NameBody, RecordBody, StoredHolder, decode
+from tenure.stores.rules.bodies import NameBody, RecordBody, decode
+from tenure.stores.rules.holders import StoredHolder
 from tenure.stores.rules.requests import EndTransactions, Scan
 from tests.simulation.history.recorder import Recorder
 from tests.simulation.stores.checks import check_history, check_write

@@ -12,20 +12,10 @@ from typing import Any, Final, Generic, NamedTuple, Protocol, TypeVar
 from tenure.core.index import Position, Want
 from tenure.core.limits import CLOCK_DRIFT
 from tenure.runtime.errors import Unavailable
-from tenure.stores.rules.bodies import (
-    B,
-    Body,
-    NameBody,
-    PriorityBody,
-    RecordBody,
-    Stamp,
-    StoredHolder,
-    copy,
-    decode,
-    encode,
-)
+from tenure.stores.rules.bodies import B, Body, NameBody, PriorityBody, RecordBody, copy, decode, encode
 from tenure.stores.rules.contention import BUSY_STREAK, GAP_S, PAUSE_MAX_S, PRIORITY, TICK_S, Race
 from tenure.stores.rules.evidence import WriteLog
+from tenure.stores.rules.holders import Stamp, StoredHolder
 from tenure.stores.rules.record_cache import RecordCache
 from tenure.stores.rules.requests import ListIndex, LockKey, QueuedEdit, Rule, Scan, Sleep, Take, Together
 from tenure.stores.store import DOCUMENT_MAX_BYTES, ClockSource, Document, Listed, Read, Reserved, Seen, Swap

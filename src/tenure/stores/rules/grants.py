@@ -9,8 +9,9 @@ from typing import Final, Literal, NamedTuple
 
 from tenure.core.arguments import AcquireSpec
 from tenure.stores.rules import waiters
-from tenure.stores.rules.bodies import NameBody, StoredEvent, StoredHolder, StoredWaiter
+from tenure.stores.rules.bodies import NameBody, StoredEvent, StoredWaiter
 from tenure.stores.rules.documents import WAKE_ALL, Blocked, Draft
+from tenure.stores.rules.holders import StoredHolder
 from tenure.stores.rules.leases import Hold, LeaseRules
 from tenure.stores.rules.names import GROWTH_MAX_BYTES, NAMES, check_room, holder, update
 from tenure.stores.rules.requests import EndTransactions, Rule

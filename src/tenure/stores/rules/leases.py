@@ -13,9 +13,10 @@ from tenure.core.lease_state import RENEW_AT, local_deadline
 from tenure.core.values import Outcome
 from tenure.runtime.errors import LossReason
 from tenure.stores.rules import waiters
-from tenure.stores.rules.bodies import NameBody, RecordBody, Stamp, StoredEvent, StoredHolder
+from tenure.stores.rules.bodies import NameBody, RecordBody, StoredEvent
 from tenure.stores.rules.documents import WAKE_ALL, Changed, Documents, Draft
 from tenure.stores.rules.grace import Grace
+from tenure.stores.rules.holders import Stamp, StoredHolder
 from tenure.stores.rules.names import (
     NAMES,
     NOTES_MAX_BYTES,

@@ -9,18 +9,10 @@ from typing import Final, TypeVar
 from tenure.core.arguments import read_metadata
 from tenure.core.values import EventKind, version_in
 from tenure.runtime.errors import ProtocolError, Unavailable
-from tenure.stores.rules.bodies import (
-    FormerHolder,
-    NameBody,
-    RecordBody,
-    Stamp,
-    StoredEvent,
-    StoredHolder,
-    Unsettled,
-    decode,
-)
+from tenure.stores.rules.bodies import FormerHolder, NameBody, RecordBody, StoredEvent, Unsettled, decode
 from tenure.stores.rules.contention import PAUSE_MAX_S
 from tenure.stores.rules.documents import Changed, Documents, Draft, refused
+from tenure.stores.rules.holders import Stamp, StoredHolder
 from tenure.stores.rules.requests import Rule
 from tenure.stores.store import RECORDS, Seen
 
