@@ -20,6 +20,7 @@ from tenure.stores.providers import _redis_script, redis, sqlite
 from tenure.stores.providers.postgresql import outbox, schema, take
 from tenure.stores.providers.postgresql.batch import RequestBatch
 from tenure.stores.rules import bodies as b
+from tenure.stores.rules.calls import call_stamp
 from tenure.stores.rules.holders import Stamp, StoredHolder
 from tenure.stores.store import Document, Read, Swap
 
@@ -73,6 +74,15 @@ BODIES: list[b.Body] = [
 ]
 
 
+def rate_limit() -> b.NameBody:
+    """Return the document of a rate limit with five calls, of which three are stored as a summary."""
+    body = b.NameBody(token=5)
+    for slot, (store, wall) in enumerate([(110.5, 111.5), (110.75, 111.749), (110.7, 113.0), (111, 112), (112, 113)]):
+        stamp = call_stamp(Stamp("s1", 10.0, store, wall, "0b0071d0", store - 50), body.holders)
+        body.holders += (StoredHolder(f"a{slot}", slot + 1, slot, "host:1", 8, 10.0, 100.5, stamp, ended=True),)
+    return body
+
+
 def with_new_fields(document: bytes) -> bytes:
     """Return the document as a later release might write it, with the field ``later`` in each of its objects."""
 
@@ -115,6 +125,7 @@ def statements() -> dict[str, str]:
 def samples() -> dict[str, str]:
     return {
         **{type(body).__name__: b.encode(body, WRITE_ID).decode() for body in BODIES},
+        "rate limit": b.encode(rate_limit(), WRITE_ID).decode(),
         **tables(schema.SETUP),
         **tables(CREATE_STEPS.format(table="tenure_steps")),
         **tables(history._SCHEMA),

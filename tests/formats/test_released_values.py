@@ -17,20 +17,14 @@ from tests.formats import program_values
 from tests.formats.program_values import RESULTS, Plan, eraser_of, job_of
 from tests.support import eventually
 from tests.support.project_files import ROOT
-from tests.support.released import RELEASED, has_revision
 
 pytestmark = [pytest.mark.full, pytest.mark.shows("V22")]
 Start = Callable[[str, str], "subprocess.Popen[bytes]"]
 
 
 @pytest.fixture(scope="module")
-def start_released(tmp_path_factory: pytest.TempPathFactory) -> Start:
-    if not has_revision(RELEASED):
-        pytest.skip(f"this checkout does not have the commit {RELEASED[:8]}")
-    directory = tmp_path_factory.mktemp("released")
-    archive = subprocess.check_output(["git", "archive", RELEASED, "src", "cluster"], cwd=ROOT)
-    subprocess.run(["tar", "-xf", "-"], input=archive, cwd=directory, check=True)
-    environ = {**os.environ, "PYTHONPATH": str(directory / "src")}
+def start_released(released_source: Path) -> Start:
+    environ = {**os.environ, "PYTHONPATH": str(released_source)}
 
     def start(url: str, function: str) -> subprocess.Popen[bytes]:
         command = [sys.executable, "-m", program_values.__name__, url, function]

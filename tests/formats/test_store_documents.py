@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from tenure.stores.rules import bodies
-from tests.formats.store_samples import BODIES, EVENT, WRITE_ID, samples, stored, with_new_fields
+from tests.formats.store_samples import BODIES, EVENT, WRITE_ID, rate_limit, samples, stored, with_new_fields
 
 pytestmark = [pytest.mark.quick, pytest.mark.shows("J3")]
 
@@ -55,6 +55,16 @@ def test_unknown_fields_are_kept_at_every_depth(body: bodies.Body) -> None:
     read = bodies.decode(type(body), "key", later)
     assert read == body
     assert json.loads(bodies.encode(bodies.copy(read), WRITE_ID))["body"] == json.loads(later)["body"]
+
+
+def test_every_stored_rate_limit_is_read_with_the_time_of_each_call() -> None:
+    def slots(body: bodies.NameBody) -> list[object]:
+        return [(each.slot, each.max_leaders, each.stamp, each.ended) for each in body.holders]
+
+    for text in stored()["rate limit"]:
+        read = bodies.decode(bodies.NameBody, "key", text.encode())
+        assert slots(read) == slots(rate_limit())
+        assert bodies.encode(read, WRITE_ID).decode() == text, ADVICE
 
 
 def test_stored_event_is_read() -> None:

@@ -65,6 +65,8 @@ class AcquireSpec(NamedTuple):
     free_early: bool
     # Whether to wait for the end of a store's grace period even after ``wait_ms``.
     outwaits_grace: bool = True
+    # Whether the caller only wants to occupy a slot for ``min_ms``. A store then writes the release with the grant.
+    ends_at_once: bool = False
 
 
 def name(value: object, field: str = "name") -> bytes:

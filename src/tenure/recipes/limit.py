@@ -81,8 +81,8 @@ class Limit(_LimitBase, Lock):
         name: identifies the limit, such as ``api/stripe``. All processes should pass the same ``at_most`` and ``per``
             for a name.
         at_most: 1 to 1,024, or up to 256 when using ``per`` on a store.
-        per: the period of a rate limit, in seconds or as a ``timedelta``, up to 7 days. Each call costs two backend
-            requests, so this is suitable for tens of calls per second.
+        per: the period of a rate limit, in seconds or as a ``timedelta``, up to 7 days. Each call costs one write on
+            a store and two on a Raft group, so this is suitable for tens of calls per second.
         wait_time: how long to wait for a free slot. The default is 30 seconds plus ``per``. In a job, one wait per step
             is exempt from the job's ``timeout``, and a run that gets no slot is retried without using an attempt.
             A call that times out or is cancelled loses its slot, even if its thread is still running.

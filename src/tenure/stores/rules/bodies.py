@@ -20,6 +20,7 @@ from tenure.core.backend import Loss
 from tenure.core.codec import MALFORMED, NOT_STORED, Codec
 from tenure.core.values import EventKind
 from tenure.runtime.errors import OTHER_RELEASE_HINT, ProtocolError
+from tenure.stores.rules import calls
 from tenure.stores.rules.holders import Stamp, StoredHolder
 from tenure.stores.store import Durability
 
@@ -232,8 +233,29 @@ def _checksum(text: bytes) -> str:
     return f"{zlib.crc32(text):08x}"
 
 
+def _dump(body: Body) -> dict[str, Any]:
+    times = None
+    if isinstance(body, NameBody) and len(body.holders) > calls.WHOLE_KEPT:
+        body = copy(body)
+        body.holders, times = calls.summarize(body.holders)
+    stored = _codec(type(body)).dump(body)
+    if times is not None:
+        stored["holders"][0]["calls"] = times
+    return stored
+
+
+def _load(kind: type[B], stored: dict[str, Any]) -> B:
+    # A summary stays the first holder, because new holders are appended.
+    times = stored["holders"][0].pop("calls", None) if kind is NameBody and stored.get("holders") else None
+    body = _codec(kind).load(stored)
+    if times is not None:
+        summary, *others = body.holders
+        body.holders = (*calls.restore(summary, times, others), *others)
+    return cast(B, body)
+
+
 def encode(body: Body, write_id: str) -> bytes:
-    text = _to_json(_codec(type(body)).dump(body)).encode()
+    text = _to_json(_dump(body)).encode()
     return f'{{"format":{FORMAT},"id":"{write_id}","sum":"{_checksum(text)}","body":'.encode() + text + b"}"
 
 
@@ -259,7 +281,7 @@ def decode(kind: type[B], key: str, value: bytes | None) -> B:
             )
         is_intact = whole["format"] == FORMAT and whole["sum"] == _checksum(value.partition(b'"body":')[2][:-1])
         if is_intact:
-            return cast(B, _codec(kind).load(whole["body"]))
+            return _load(kind, whole["body"])
     except MALFORMED:
         if is_intact:
             raise ProtocolError(

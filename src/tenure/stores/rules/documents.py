@@ -329,6 +329,11 @@ class Documents:
                 self._expiry_by_stamp.popitem(last=False)
         return self._expiry_by_stamp[stamp.id] - now
 
+    def time_from_now(self, stamp: Stamp) -> None:
+        """Count an interval that this process has written as first seen now, when the store has confirmed it."""
+        self._expiry_by_stamp.pop(stamp.id, None)
+        self.left(stamp)
+
     def remaining_by_clocks(self, by_store: float, by_wall: float) -> float:
         return max(by_store, by_wall) + SLACK_S if self._trust_clocks else float("inf")
 

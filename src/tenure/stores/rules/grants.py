@@ -8,10 +8,12 @@ from dataclasses import dataclass, field
 from typing import Final, Literal, NamedTuple
 
 from tenure.core.arguments import AcquireSpec
+from tenure.core.values import Outcome
 from tenure.stores.rules import waiters
 from tenure.stores.rules.bodies import NameBody, StoredEvent, StoredWaiter
+from tenure.stores.rules.calls import call_stamp
 from tenure.stores.rules.documents import WAKE_ALL, Blocked, Draft
-from tenure.stores.rules.holders import StoredHolder
+from tenure.stores.rules.holders import Stamp, StoredHolder
 from tenure.stores.rules.leases import Hold, LeaseRules
 from tenure.stores.rules.names import GROWTH_MAX_BYTES, NAMES, check_room, holder, update
 from tenure.stores.rules.requests import EndTransactions, Rule
@@ -100,6 +102,9 @@ class GrantRules:
         if not self._is_valid_grant(request, entry, done.epoch):
             yield from self.withdraw(request)
             return Refusal("again")
+        if entry.ended:
+            # The call only starts now, however long the write took.
+            self._documents.time_from_now(entry.stamp)
         end = done.began + request.spec.lease_ms / 1000
         hold = Hold(request.name, entry, clock(), end, self._rules.deadline(done, end), done.epoch)
         if len(done.body.holders) > 1:
@@ -171,7 +176,7 @@ class GrantRules:
             # ``acquire_all`` has restarted after acquiring it.
             if self._is_valid_grant(request, mine, draft.seen.epoch) and not mine.revoked:
                 mine = self._rules.with_options(mine, request.spec, draft.seen.epoch)
-                return update(body, mine._replace(stamp=self._documents.stamp(mine.lease_time)))
+                return update(body, mine._replace(stamp=self._stamp(request.spec, body)))
             self._abandon(body, mine)
         refusal = self._refusal(request, draft)
         if refusal and wait:
@@ -188,6 +193,11 @@ class GrantRules:
             return refusal
         return self._add_holder(request, draft)
 
+    def _stamp(self, spec: AcquireSpec, body: NameBody) -> Stamp:
+        if spec.ends_at_once:
+            return call_stamp(self._documents.stamp(spec.min_ms / 1000), body.holders)
+        return self._documents.stamp(spec.lease_ms / 1000)
+
     def _add_holder(self, request: Acquisition, draft: Draft[NameBody]) -> StoredHolder:
         documents = self._documents
         body = draft.body
@@ -198,17 +208,17 @@ class GrantRules:
         request.slots = list(itertools.islice(free, 2)) or [
             next(slot for slot in itertools.count() if slot not in taken)
         ]
-        lease_s = spec.lease_ms / 1000
         mine = StoredHolder(
             request.id,
             token=documents.number_after(body.token),
             slot=request.slots[0],
             node=request.node,
             max_leaders=spec.max_leaders,
-            lease_time=lease_s,
+            lease_time=spec.lease_ms / 1000,
             since=documents.time_in(body),
-            stamp=documents.stamp(lease_s),
+            stamp=self._stamp(spec, body),
             metadata=spec.metadata.decode(),
+            ended=spec.ends_at_once,
         )
         mine = self._rules.with_options(mine, spec, draft.seen.epoch)
         request.tokens[mine.token] = (documents.clock(), draft.seen.epoch)
@@ -216,12 +226,17 @@ class GrantRules:
             others = tuple(
                 each for each in body.former if each.slot != mine.slot and each.max_leaders == mine.max_leaders
             )
+            if mine.ended:
+                # Calls do not keep their slot numbers, so some slots might never be granted again.
+                others = ()
             draft.fences = tuple(each.token for each in body.former if each not in others)
             body.former = others
         body.token = mine.token
         body.epoch = draft.seen.epoch
         body.holders += (mine,)
         self._names.add_event(body, "granted", mine)
+        if mine.ended:
+            self._names.add_event(body, "released", mine, Outcome.COMPLETED.name.lower())
         waiters.start_next_turn(documents, draft)
         # Notify the next waiter, which needs to see the new lease in order to time its expiry.
         waiters.wake_first(draft)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -140,6 +141,9 @@ class LeaseRules:
 
     def renew(self, hold: Hold, seconds: float, *, manual: bool = False) -> Rule[LossReason | None]:
         """Extend a lease to at least ``seconds`` from now. Return None on success, or the reason that it was lost."""
+        if hold.entry.ended:
+            # The store has admitted a call of a rate limit, and that cannot be lost.
+            return None
         pause_max_s = (hold.deadline - self.documents.clock()) * RENEWAL_PAUSE
         done = yield from self.names.change(hold.name, self._renewal(hold, seconds, manual), pause_max_s)
         return self._renewed(hold, done)
@@ -221,6 +225,10 @@ class LeaseRules:
         The slot stays occupied until ``min_s`` seconds after the grant.
         """
         hold.released = True
+        if hold.entry.ended:
+            if outcome is Outcome.NOT_STARTED:
+                yield from self.names.change(hold.name, functools.partial(self._free_slot, hold.entry.id))
+            return True
 
         def edit(draft: Draft[NameBody]) -> bool:
             body = draft.body
@@ -254,6 +262,10 @@ class LeaseRules:
             return True
 
         return (yield from self.names.change(hold.name, edit)).value
+
+    def _free_slot(self, acquisition: str, draft: Draft[NameBody]) -> None:
+        if mine := holder(draft.body, acquisition):
+            self._end(draft, mine, Outcome.NOT_STARTED, None)
 
     def _live_entry(self, hold: Hold, draft: Draft[NameBody]) -> StoredHolder | LossReason:
         if hold.released or self.documents.clock() >= hold.deadline:
