@@ -32,7 +32,7 @@ class TableLoader:
 
 @final
 class LeaseTable:
-    """The state machine of the Raft log. See ``ext/cluster/_table.pyx`` and ``docs/protocol.md``."""
+    """The state machine of the Raft log. See ``ext/cluster/_table.pyx`` and ``docs/internals/protocol.md``."""
 
     def __new__(
         cls,

@@ -14,7 +14,7 @@ var Scorer = {
     if (query.includes(" ") && (isInTitle || page.startsWith("docs/runbook"))) {
       return isInTitle ? score + 18 : 17 + score / 100;
     }
-    const comesLast = /^(CHANGELOG|docs\/(architecture|contributing|protocol|raft|storage|testing))$/.test(page);
+    const comesLast = /^(CHANGELOG|bench\/README|docs\/internals\/.*)$/.test(page);
     return comesLast ? score - 12 : score;
   },
   objNameMatch: 11,

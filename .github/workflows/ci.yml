@@ -1,5 +1,6 @@
 # The quick and full tiers of tests. A pull request gets the linter, the type checker, the docs' build and the quick
-# tier. The rest runs on main, on request, and for a tag, whose release workflow calls this one. See docs/testing.md.
+# tier. The rest runs on main, on request, and for a tag, whose release workflow calls this one.
+# See docs/internals/testing.md.
 name: CI
 
 on:

@@ -1,5 +1,5 @@
 # Pushing a tag such as v0.1.0 tests, builds and publishes a release. A manual run only tests and builds, and a
-# pull request that changes the build tools only builds. See docs/contributing.md.
+# pull request that changes the build tools only builds. See docs/internals/contributing.md.
 name: Release
 
 on:

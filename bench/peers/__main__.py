@@ -30,8 +30,8 @@ BASELINE = "tenure-baseline"
 DESCRIPTION = """\
 Compares tenure with the locks of PySyncObj, Redis, PostgreSQL, etcd and ZooKeeper on this machine.
 
-It starts the servers on the loopback interface, measures them in turn, and updates the tables of docs/performance.md
-and README.md after each part. Use an idle machine.
+It starts the servers on the loopback interface, measures them in turn, and updates the tables of docs/performance.md,
+bench/README.md and README.md after each part. Use an idle machine.
 
   throughput  the lease table against a dictionary, and three nodes against etcd, from C clients (5 minutes)
   locks       uncontended locks from Python, and the wait after a release or a kill (9 minutes)

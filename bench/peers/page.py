@@ -1,4 +1,4 @@
-"""Generate the tables of ``docs/performance.md`` and the README, between their marker comments."""
+"""Generate the tables of ``docs/performance.md``, ``bench/README.md`` and the README, between their marker comments."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from bench.peers.waits import KILLED
 from bench.report import ROOT
 
 PAGE = ROOT / "docs" / "performance.md"
+FULL_RESULTS = ROOT / "bench" / "README.md"
 README = ROOT / "README.md"
 
 Figures = dict[str, float]
@@ -307,7 +308,15 @@ def fill(text: str, parts: dict[str, str]) -> str:
     return text
 
 
+def read() -> str:
+    """Return the text of both pages that have generated sections."""
+    return PAGE.read_text() + "\n" + FULL_RESULTS.read_text()
+
+
 def write(parts: dict[str, str]) -> None:
-    """Write the sections into the page, and update the README's tables."""
-    PAGE.write_text(fill(PAGE.read_text(), parts))
-    README.write_text(fill(README.read_text(), readme_tables(PAGE.read_text())))
+    """Write each section into the page that has its markers, and update the README's tables."""
+    on_page = {name: part for name, part in parts.items() if f"<!-- measured: {name} -->" in PAGE.read_text()}
+    others = {name: part for name, part in parts.items() if name not in on_page}
+    PAGE.write_text(fill(PAGE.read_text(), on_page))
+    FULL_RESULTS.write_text(fill(FULL_RESULTS.read_text(), others))
+    README.write_text(fill(README.read_text(), readme_tables(read())))

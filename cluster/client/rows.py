@@ -29,7 +29,7 @@ STALLED_MS: Final = 5000
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One lease as it appears in STATE and LEASES replies. See ``row`` in docs/protocol.md."""
+    """One lease as it appears in STATE and LEASES replies. See ``row`` in docs/internals/protocol.md."""
 
     name: str
     slot: int

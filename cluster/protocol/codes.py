@@ -1,4 +1,4 @@
-"""The numeric codes of operations, reply statuses, events and push messages. See docs/protocol.md."""
+"""The numeric codes of operations, reply statuses, events and push messages. See docs/internals/protocol.md."""
 
 from enum import IntEnum
 from typing import Final

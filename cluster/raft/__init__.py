@@ -3,7 +3,7 @@
 This package handles log entries, membership and snapshots. It treats commands as opaque bytes, so it does not depend on
 leases or clients. ``RaftNode`` is imported lazily, so that only processes that start a node load pysyncobj.
 
-Comments that start with "Safeguard" refer to the table of hazards in docs/raft.md.
+Comments that start with "Safeguard" refer to the table of hazards in docs/internals/raft.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Cluster time, which timestamps each batch and never runs faster than real time (see docs/architecture.md)."""
+"""Cluster time, which timestamps each batch and never runs faster than real time.
+
+See docs/internals/architecture.md.
+"""
 
 from __future__ import annotations
 

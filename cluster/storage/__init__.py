@@ -1,6 +1,6 @@
 """A node's persistent state: its term and vote, the log, and snapshots, kept in files or in memory.
 
-This package defines the file formats (see docs/storage.md) and does not import the Raft code that uses them.
+This package defines the file formats (see docs/internals/storage.md) and does not import the Raft code that uses them.
 """
 
 from tenure.cluster.storage.damage import StorageDamaged as StorageDamaged

@@ -1,4 +1,5 @@
-# Three replicas of the image that the Containerfile builds: see docs/daemon.md. The names are those of docs/guide.md,
+# Three replicas of the image that the Containerfile builds: see docs/commands.md.
+# The names are those of docs/raft-group.md,
 # so that its commands for scaling, maintenance and recovery apply.
 # The replicas find each other through this Service, whose name resolves to the addresses of all pods.
 apiVersion: v1
@@ -76,7 +77,7 @@ spec:
                 fieldRef: {fieldPath: metadata.name}
             # The pod's name lasts as long as its volume, unlike its IP address.
             - {name: TENURE_ADVERTISE, value: "$(POD_NAME).shop:7101"}
-            # Create this ConfigMap once the group has formed: see docs/guide.md.
+            # Create this ConfigMap once the group has formed: see docs/raft-group.md.
             - name: TENURE_CLUSTER_ID
               valueFrom:
                 configMapKeyRef: {name: shop-group, key: id, optional: true}

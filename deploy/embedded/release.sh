@@ -1,5 +1,5 @@
 #!/bin/sh
-# Replaces the running replicas with new ones from compose.yaml, without an outage. See docs/guide.md.
+# Replaces the running replicas with new ones from compose.yaml, without an outage. See docs/raft-group.md.
 # Usage: ./release.sh [REPLICAS]. By default, there will be as many replicas as there are containers now.
 set -eu
 

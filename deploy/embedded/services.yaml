@@ -1,4 +1,4 @@
-# Apply this together with either deployment.yaml or statefulset.yaml: see docs/guide.md.
+# Apply this together with either deployment.yaml or statefulset.yaml: see docs/raft-group.md.
 # The replicas find each other through this Service, whose name resolves to the addresses of all pods.
 apiVersion: v1
 kind: Service

@@ -35,7 +35,7 @@ def deliver(user, subject, key):
 def send(run, user, subject):
     # Connect before the step, because errors outside a step are always safe to retry.
     with connect() as sendmail:
-        # With a real server, call this through the helper in docs/jobs/retries.md, which handles refusals.
+        # With a real server, call this through the helper in docs/jobs/steps.md, which handles refusals.
         run.step("mail", lambda key: sendmail(user, subject, key))
 
 

@@ -89,7 +89,7 @@ cdef class RequestQueue:
         """Queue a slow-path operation, regardless of the queue's limits.
 
         Args:
-            operation: one msgpack array, as described in docs/protocol.md.
+            operation: one msgpack array, as described in docs/internals/protocol.md.
             ticket: a positive integer that identifies the operation's reply in ``Batch.route``.
 
         Raises:

@@ -2,7 +2,8 @@
 """The lease table, which is the state machine of the Raft log. It applies batches and returns replies and events.
 
 The table holds leases, sessions, fencing tokens, records and cluster time, in the formats described in
-``docs/protocol.md``. It must be deterministic, so its state never depends on clocks, I/O, random numbers or Raft.
+``docs/internals/protocol.md``. It must be deterministic, so its state never depends on clocks, I/O, random numbers or
+Raft.
 
 ``LeaseTable`` is the interface for Python. The implementation uses C structures, and creates no Python object per
 operation:
@@ -17,7 +18,7 @@ operation:
     table/leases.pxi      leases and sessions         table/terms.pxi       parameters shared between leases
     table/records.pxi     records and fenced writes   table/listing.pxi     sorted listings
 
-The invariants that the table maintains are listed in ``docs/architecture.md``.
+The invariants that the table maintains are listed in ``docs/internals/architecture.md``.
 """
 
 cimport cython
@@ -115,7 +116,7 @@ cdef class LeaseTable:
         that ended.
 
         Args:
-            batch: arbitrary bytes. See "Batches" in ``docs/protocol.md`` for the format.
+            batch: arbitrary bytes. See "Batches" in ``docs/internals/protocol.md`` for the format.
 
         Returns:
             ``(replies, events)``: concatenated msgpack arrays, one per operation and one per event.
@@ -309,7 +310,7 @@ cdef class LeaseTable:
         return record_of(&self.table, &text)
 
     def rows(self, bytes name not None, int64_t now_ms):
-        """Return the leases on a name at ``now_ms``, ordered by slot, in the row format of ``docs/protocol.md``."""
+        """Return the leases on a name at ``now_ms``, ordered by slot, as the rows of ``docs/internals/protocol.md``."""
         cdef Text text = name_in(&self.table, name)
         return rows_of(&self.table, &text, later(now_ms, self.table.time_ms))
 

@@ -28,7 +28,7 @@ def credentials(operator: Operator, tmp_path: Path, monkeypatch: pytest.MonkeyPa
     """Create the guide's secret, give it to the operator, and return it as an argument."""
     if not shutil.which("openssl"):
         pytest.skip("requires openssl")
-    command = typed("docs/guide.md", "docker build").splitlines()[-1]
+    command = typed("docs/raft-group.md", "docker build").splitlines()[-1]
     subprocess.run(["sh", "-ec", command], cwd=tmp_path, check=True, capture_output=True)
     resolve_names(monkeypatch, {"shop": [HOST]})
     secret = tmp_path / "shop.secret"

@@ -177,7 +177,7 @@ def test_members_of_a_static_group_are_lost(group: Group, operator: Operator, mo
     group.fleet.kill(third)
     advice = operator.sees(f"members remove {named(third)}")
     (advice,) = [line for line in advice.splitlines() if f"members remove {named(third)}" in line]
-    assert advice.index("members remove") < advice.index("members add"), "operations.md removes a dead node first"
+    assert advice.index("members remove") < advice.index("members add"), "standalone.md removes a dead node first"
     operator.follow("members remove", advice)
     group.static(new, peers=[first, second])
     operator.follow("members add", advice, HOST_PORT=named(new))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -22,7 +23,7 @@ def measured_at(rate: float, part: str) -> page.Results:
 
 
 def page_with(part: str, results: page.Results) -> str:
-    return page.fill(page.PAGE.read_text(), page.sections(part, results, ABOUT))
+    return page.fill(page.read(), page.sections(part, results, ABOUT))
 
 
 def test_ratios_are_taken_inside_a_round() -> None:
@@ -39,12 +40,23 @@ def test_a_new_measurement_replaces_only_its_sections(part: str) -> None:
     assert "| 12,345" in after
     assert "Commit: of this test" in after
     emptied = dict.fromkeys(sections, "")
-    assert page.fill(after, emptied) == page.fill(page.PAGE.read_text(), emptied)
+    assert page.fill(after, emptied) == page.fill(page.read(), emptied)
+
+
+@pytest.mark.parametrize("part", page.PARTS)
+def test_each_section_is_written_to_its_own_page(part: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("PAGE", "FULL_RESULTS", "README"):
+        (tmp_path / name).write_text(getattr(page, name).read_text())
+        monkeypatch.setattr(page, name, tmp_path / name)
+    results = measured_at(12_345, part)
+    expected = page_with(part, results)
+    page.write(page.sections(part, results, ABOUT))
+    assert page.read() == expected
 
 
 def test_the_readme_has_the_figures_of_the_page() -> None:
     readme = page.README.read_text()
-    assert readme == page.fill(readme, page.readme_tables(page.PAGE.read_text()))
+    assert readme == page.fill(readme, page.readme_tables(page.read()))
 
 
 def test_a_new_measurement_reaches_every_lock_of_the_readme() -> None:

@@ -73,20 +73,29 @@ def typed(name: str, piece: str) -> str:
     return found[0].to_run
 
 
-def examples(name: str) -> dict[str, str]:
-    """Return a file's Python examples by name."""
-    return dict(EXAMPLE.findall(read(name)))
+def section(name: str, heading: str = "") -> str:
+    """Return a page, or only its text under ``heading``. The text under the title ends at the first section."""
+    if not heading:
+        return read(name)
+    _, found, rest = read(name).partition(heading)
+    assert found, f"{name} has no heading {heading!r}"
+    level = max(2, heading.index(" "))
+    return re.split(rf"\n#{{2,{level}}} ", rest)[0]
+
+
+def examples(name: str, heading: str = "") -> dict[str, str]:
+    """Return a file's Python examples by name, or only those under ``heading``."""
+    return dict(EXAMPLE.findall(section(name, heading)))
 
 
 def mail_helper() -> dict[str, str]:
     """Return the file that every printed program needs if it sends mail."""
-    return {"mailer.py": examples("docs/jobs/retries.md")["mailer"]}
+    return {"mailer.py": examples("docs/jobs/steps.md")["mailer"]}
 
 
 def rows(name: str, heading: str = "") -> list[list[str]]:
     """Return the body rows of a page's tables, or only of the tables under ``heading``."""
-    text = read(name).partition(heading)[2].partition("\n## ")[0] if heading else read(name)
-    table = [line for line in text.splitlines() if line.startswith("|")]
+    table = [line for line in section(name, heading).splitlines() if line.startswith("|")]
     rules = [at for at, line in enumerate(table) if set(line) <= set("|- ")]
     heads = {at - shift for at in rules for shift in (0, 1)}
     return [line.strip("| ").split(" | ") for at, line in enumerate(table) if at not in heads]

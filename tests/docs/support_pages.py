@@ -1,20 +1,20 @@
-"""The pages whose commands and examples run without a test module of their own."""
+"""The pages whose examples run without a test module of their own."""
 
 from __future__ import annotations
 
-PAGES = ("cli", "operations")
 PRINTED: dict[str, dict[str, list[str]]] = {
     "supervisor": {},
-    "decorators": {"functions": ["refresh-eu, page 1", "refresh-us, page 2", "None"]},
     "electors": {
         "blocking": [r"orders under token \d+", r"leading with token \d+"],
+        "functions": ["refresh-eu, page 1", "refresh-us, page 2", "None"],
+        "ranked": ["Skipped(reason='not_elected', holder=None)", "rebuilt by big-machine", "rebuilt by small-machine"],
         "future": ["45"],
         "thread": ["done", "done"],
         "group": ["slots 0 1", "a third: None", "leaders 2 free 0"],
         "latch": ["starting scheduler", "stopping scheduler", "leader: False"],
         "interrupted": ["the next call: None"],
     },
-    "events": {
+    "monitoring": {
         "watch": ["cache/refresh granted", "cache/refresh completed"],
         "listeners": ["elected for report", "failed: ZeroDivisionError division by zero"],
         "opentelemetry": ["report written"],
@@ -30,8 +30,9 @@ PRINTED: dict[str, dict[str, list[str]]] = {
         "shared": ["writer during two reads: None", "reader during a write: None"],
     },
     "migrations": {"gate": ["ready"]},
-    "jobs": {"welcome": ["mail to ada@example.com", "done", "done"]},
-    "jobs/concurrency": {
+    "jobs": {
+        "welcome": ["mail to ada@example.com", "done", "done"],
+        "submit": ["True", "False", "scheduled"],
         "resources": ["backfill meanwhile: ready", "backfill writes"],
         "resources-per-run": [
             "waiting for the resource customer/17",
@@ -39,9 +40,27 @@ PRINTED: dict[str, dict[str, list[str]]] = {
             "exporting for customer 17",
         ],
     },
-    "jobs/failed-runs": {"on_error": ["attempt 1 of order-17 failed: the amount must be positive", "failed"]},
-    "jobs/submitting": {"submit": ["True", "False", "scheduled"]},
-    "strategic": {
-        "ranked": ["Skipped(reason='not_elected', holder=None)", "rebuilt by big-machine", "rebuilt by small-machine"],
+    "jobs/steps": {"on_error": ["attempt 1 of order-17 failed: the amount must be positive", "failed"]},
+}
+# The examples of those pages that other modules run.
+ELSEWHERE = {
+    # printed/test_faults.py, and tests/recipes/test_sharded_tenants.py
+    "supervisor": {"supervisor", "endless", "shards"},
+    # test_monitoring.py, test_dashboard.py, tests/observe, tests/web/test_hosted.py and the tests of Sentry
+    "monitoring": {
+        "multiprocess",
+        "mounted",
+        "job-metrics",
+        "job-logging",
+        "django_urls",
+        "fastapi_login",
+        "flask_login",
+        "sentry",
     },
+    # test_fencing.py
+    "locks": {"column", "fence", "gate", "records"},
+    # tests/integrations/test_migration_recipes.py
+    "migrations": {"django", "schema", "declaration", "env"},
+    # test_steps.py and test_retries.py
+    "jobs/steps": {"orders", "test_orders", "mailer"},
 }

@@ -6,7 +6,6 @@ import re
 
 from tests.docs.markdown import blocks, markdown_files, typed
 from tests.docs.not_run import BEGINNINGS
-from tests.docs.support_pages import PAGES
 from tests.support.project_files import files, read
 
 CALL = re.compile(r'\btyped\("([^"]+)", "([^"]+)"\)')
@@ -15,7 +14,6 @@ BLOCKS = [block for page in sorted(markdown_files()) if page.startswith(("README
 
 def test_every_command_block_is_tested() -> None:
     asked = {(page, typed(page, piece)) for name in files("tests") for page, piece in CALL.findall(read(name))}
-    asked |= {(block.file, block.to_run) for page in PAGES for block in blocks(f"docs/{page}.md") if not block.language}
     # Python blocks are checked by test_links.py.
     commands = [block for block in BLOCKS if block.language not in ("python", "text") and block.to_run]
     left = [f"{block.file}:{block.line}" for block in commands if (block.file, block.to_run) not in asked]

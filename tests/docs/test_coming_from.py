@@ -1,4 +1,4 @@
-"""Run every code fragment in the "tenure" columns of docs/coming-from/locks.md."""
+"""Run every code fragment in the "tenure" columns for lock libraries in docs/coming-from.md."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ from tests.docs.markdown import rows
 from tests.support import eventually
 from tests.support.nodes import NodeGroup
 
-FRAGMENTS = sorted({code for _, here in rows("docs/coming-from/locks.md") for code in re.findall(r"`([^`]+)`", here)})
+ROWS = rows("docs/coming-from.md", "## Coming from a lock library")
+FRAGMENTS = sorted({code for _, here in ROWS for code in re.findall(r"`([^`]+)`", here)})
 NODES = "a:7101,b:7101,c:7101"
 OPTIONS = {*inspect.signature(tenure.Coordinator.acquire).parameters, *inspect.signature(tenure.leader_only).parameters}
 

@@ -1,4 +1,4 @@
-"""The command and the application of docs/dashboard.md serve the page."""
+"""The command and the application of docs/monitoring.md serve the page."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ httpx = pytest.importorskip("httpx")
 
 
 def test_mounted_dashboard_requires_its_password(tenure_group: NodeGroup, monkeypatch: pytest.MonkeyPatch) -> None:
-    program = examples("docs/dashboard.md")["mounted"]
+    program = examples("docs/monitoring.md")["mounted"]
     monkeypatch.setenv("VIEWER", "the viewer password")
     monkeypatch.setenv("ADMIN", "the admin password")
     tenure_group.start()
@@ -41,7 +41,7 @@ def test_the_command_gives_each_password_its_role(tenure_group: NodeGroup, tmp_p
         httpx.Client(transport=httpx.HTTPTransport(retries=6), timeout=30) as client,
     ):
         the_one_of(
-            [reader.start(typed("docs/dashboard.md", "tenure web") + f" --listen {address}")], "the dashboard is at"
+            [reader.start(typed("docs/monitoring.md", "tenure web") + f" --listen {address}")], "the dashboard is at"
         )
         url = f"http://{address}/api/overview"
         for role in ("viewer", "admin"):

@@ -1,4 +1,4 @@
-"""Tests the files in ``deploy/``, and the commands in docs/once.md."""
+"""Tests the files in ``deploy/``, and the commands in docs/commands.md."""
 
 from __future__ import annotations
 
@@ -127,12 +127,12 @@ def test_kubernetes_manifests_are_consistent() -> None:
 
 
 def test_crontab_variables_reach_the_raft_nodes(secrets: Path, tmp_path: Path) -> None:
-    """Run the commands of docs/once.md with the crontab's variables. test_once.py runs the entries in cron."""
-    settings = typed("docs/once.md", "TENURE_SECRET_FILE")
+    """Run the commands of docs/commands.md with the crontab's variables. test_once.py runs the entries in cron."""
+    settings = typed("docs/commands.md", "client.secrets")
     assert variables(settings) == variables(read("deploy/systemd/client.env"))
     settings = settings.replace("/etc/tenure/client.secrets", str(secrets))
     settings = re.sub(r"tenure-(\d):7101", r"127.0.0.1:710\1", settings)
-    entry = typed("docs/once.md", "30 4 *").splitlines()[-1].removeprefix("30 4 * * * ")
+    entry = typed("docs/commands.md", "30 4 *").splitlines()[-1].removeprefix("30 4 * * * ")
 
     def run(command: str) -> str:
         return reader.run(f"set -a\n{settings}\n" + command.replace(PROGRAM, "python -m tenure"))
@@ -141,16 +141,16 @@ def test_crontab_variables_reach_the_raft_nodes(secrets: Path, tmp_path: Path) -
     with group, Reader(tmp_path, ports_of(group)) as reader:
         reader.save("dump", "#!/bin/sh\necho rows")
         reader.save("upload", "#!/bin/sh\ngunzip")
-        assert run(typed("docs/once.md", "it works")) == "it works\n"
+        assert run(typed("docs/commands.md", "it works")) == "it works\n"
         assert run(entry) == "rows\n"
-        assert run(typed("docs/once.md", "--history")).count("completed") == 1
+        assert run(typed("docs/commands.md", "--history")).count("completed") == 1
 
 
 @pytest.mark.shows("V18")
 def test_shell_reads_settings_with_comments_and_quotes(tmp_path: Path) -> None:
-    in_guide = typed("docs/guide.md", "set -a; . /etc/shop/shop.env").splitlines()[0]
+    in_guide = typed("docs/raft-group.md", "set -a; . /etc/shop/shop.env").splitlines()[0]
     assert f"`{in_guide}`" in read("docs/runbook.md")
-    commands = [f"{in_guide}; {PROGRAM}", typed("docs/daemon.md", "/opt/tenure/bin/tenure health")]
+    commands = [f"{in_guide}; {PROGRAM}", typed("docs/commands.md", "/opt/tenure/bin/tenure health")]
     with Reader(tmp_path) as reader:
         reader.save("settings", "# The group's address\nTENURE_CONNECT='url?a=1&b=$2'\n\nTENURE_NODE_ID=\"a b\"\n")
         reader.save("show", "#!/bin/sh\nprintenv TENURE_CONNECT TENURE_NODE_ID")
@@ -164,7 +164,9 @@ def test_failed_healthcheck_ping_does_not_fail_job(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as service, Reader(tmp_path, no_proxy="*") as reader:
         service.settimeout(30)
         job = reader.start(
-            typed("docs/once.md", "curl").replace("https://hc-ping.com", f"http://127.0.0.1:{service.getsockname()[1]}")
+            typed("docs/commands.md", "hc-ping").replace(
+                "https://hc-ping.com", f"http://127.0.0.1:{service.getsockname()[1]}"
+            )
         )
         with service.accept()[0] as call:
             assert call.recv(1000).startswith(b"GET /YOUR-ID ")

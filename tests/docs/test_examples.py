@@ -29,7 +29,7 @@ def test_every_example_is_run_here() -> None:
     assert elsewhere <= tested | {Path(page).name for page in PRINTED}, (
         "each page with examples is in test_pages.py, or has a test_….py of its own"
     )
-    assert {"electors", "fencing", "security"} <= elsewhere
+    assert {"electors", "locks", "security"} <= elsewhere
 
 
 @pytest.mark.parametrize(

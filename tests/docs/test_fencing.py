@@ -1,4 +1,4 @@
-"""Runs the examples in docs/fencing.md and checks that stale writes are rejected."""
+"""Runs the examples in docs/locks.md and checks that stale writes are rejected."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ PRINTED = {
 
 
 def test_every_example_is_covered() -> None:
-    assert set(examples("docs/fencing.md")) == set(PRINTED)
+    assert {*examples("docs/locks.md", "## Fencing tokens"), *examples("docs/locks.md", "## Records")} == set(PRINTED)
 
 
 @pytest.mark.parametrize("name", PRINTED)
 @pytest.mark.shows("I10")
 def test_example_output(name: str, tmp_path: Path) -> None:
     program = tmp_path / f"example_{name}.py"
-    program.write_text(examples("docs/fencing.md")[name])
+    program.write_text(examples("docs/locks.md")[name])
     command = [sys.executable, "-W", "error", "-W", "ignore::ResourceWarning", str(program)]
     result = subprocess.run(
         command, cwd=tmp_path, env=environ(), capture_output=True, text=True, timeout=60, check=False
@@ -44,7 +44,7 @@ def test_example_output(name: str, tmp_path: Path) -> None:
 def test_rejected_write_releases_database_lock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """An UPDATE that matches no row still takes SQLite's write lock, so the example must roll back."""
     monkeypatch.chdir(tmp_path)
-    setting, there, _ = examples("docs/fencing.md")["column"].partition("with tenure.local()")
+    setting, there, _ = examples("docs/locks.md")["column"].partition("with tenure.local()")
     assert there
     names: dict[str, Any] = {}
     exec(setting, names)

@@ -68,7 +68,7 @@ def test_printed_loops_pass_strict_mypy_and_pyright(tmp_path: Path) -> None:
         **EXAMPLES,
         "supervisor": examples("docs/supervisor.md")["endless"],
         "shards": examples("docs/supervisor.md")["shards"],
-        "relay": examples("docs/outbox.md")["relay"] + examples("docs/outbox.md")["drain"],
+        "relay": examples("docs/consumers.md")["relay"] + examples("docs/consumers.md")["drain"],
     }
     (tmp_path / "shop.py").write_text(TYPED_SHOP)
     for name, text in programs.items():

@@ -1,4 +1,4 @@
-"""Runs the crontab lines of docs/once.md in Debian's cron, on three machines whose clocks are nearly at 4:30."""
+"""Runs the crontab lines of docs/commands.md in Debian's cron, on three machines whose clocks are nearly at 4:30."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ from tests.support.required import lacks, program
 
 pytestmark = [pytest.mark.campaign, pytest.mark.timeout(400)]
 
-CONNECT, LOCK = typed("docs/once.md", "30 4 *").splitlines()
-ONCE = typed("docs/once.md", "30 4,5 *")
+CONNECT, LOCK = typed("docs/commands.md", "30 4 *").splitlines()
+ONCE = typed("docs/commands.md", "30 4,5 *")
 # The line that commit 0c57ea33 printed, which is still in people's crontabs.
 RELEASED = (
     "30 4 * * * out=$(env $(cat /etc/tenure/client.env) /opt/tenure/bin/tenure lock backup --min-lease-time 60 "

@@ -1,4 +1,4 @@
-"""Runs the commands in docs/cli.md and docs/operations.md in order against real nodes."""
+"""Runs the pages' commands for clients, members, backups and restores in order against real nodes."""
 
 from __future__ import annotations
 
@@ -11,11 +11,22 @@ import pytest
 
 from tenure import connect
 from tests.cli.support_cli import start, tenure
-from tests.docs.markdown import at_ports, blocks, typed
-from tests.docs.support_pages import PAGES
+from tests.docs.markdown import at_ports, typed
 from tests.support.nodes import free_ports
 
 NODES = "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103"
+BLOCKS = {
+    "cli": [typed("docs/commands.md", "tenure lock nightly"), typed("docs/cli.md", "tenure elections")],
+    "operations": [
+        typed("docs/standalone.md", "tenure members add"),
+        typed("docs/standalone.md", "tenure members remove"),
+        typed("docs/runbook/no-quorum.md", "tenure snapshot inspect"),
+        typed("docs/runbook/no-quorum.md", "tenure snapshot restore FILE"),
+        typed("docs/runbook/no-quorum.md", "--single # Only reports."),
+        typed("docs/runbook/no-quorum.md", "tenure snapshot restore survivor"),
+        typed("docs/runbook/no-quorum.md", "--single --yes"),
+    ],
+}
 
 
 class Operator(ExitStack):
@@ -34,7 +45,7 @@ class Operator(ExitStack):
     def type(self, line: str, *, again: bool = False) -> None:
         words = [
             "backup" if word.startswith(("/var/backups", "FILE")) else word
-            for word in shlex.split(at_ports(line, self._ports))[1:]
+            for word in shlex.split(at_ports(line, self._ports), comments=True)[1:]
         ]
         if line in self._running and not again:
             return
@@ -46,17 +57,15 @@ class Operator(ExitStack):
         assert done.returncode == 0, (line, done)
 
 
-@pytest.mark.parametrize("page", PAGES)
-def test_documented_commands_succeed(page: str, tmp_path: Path) -> None:
-    lines = [
-        line.strip() for block in blocks(f"docs/{page}.md") if not block.language for line in block.text.splitlines()
-    ]
+@pytest.mark.parametrize("topic", BLOCKS)
+def test_documented_commands_succeed(topic: str, tmp_path: Path) -> None:
+    lines = [line.strip() for block in BLOCKS[topic] for line in block.splitlines()]
     assert lines
     (tmp_path / "backup.sh").symlink_to(str(shutil.which("true")))
     data, old = tmp_path / "tenure-data", tmp_path / "old"
     with Operator(tmp_path) as operator:
         for _ in range(3):
-            operator.type(typed("docs/deployment.md", "tenure node --peers").strip(), again=True)
+            operator.type(typed("docs/standalone.md", "tenure node --peers").strip(), again=True)
         operator.wait_for_a_leader()
         for line in lines:
             # Perform the steps that the page describes in prose before this command.
@@ -71,5 +80,5 @@ def test_documented_commands_succeed(page: str, tmp_path: Path) -> None:
             elif "restore survivor --listen 127.0.0.1:7104" in line:
                 shutil.rmtree(data)
             operator.type(line)
-        if page == "operations":
+        if topic == "operations":
             operator.wait_for_a_leader()

@@ -1,4 +1,4 @@
-"""Runs the programs of docs/outbox.md on a real PostgreSQL. ``printed/`` tries them under faults."""
+"""Runs the programs of docs/consumers.md on a real PostgreSQL. ``printed/`` tries them under faults."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.stores.support_servers import PgBouncer, Postgres
 from tests.support import eventually
 from tests.support.project_files import read
 
-EXAMPLES = examples("docs/outbox.md")
+EXAMPLES = examples("docs/consumers.md")
 SHOP = """
 def publish(id, payload):
     print("published", payload, flush=True)
@@ -42,7 +42,7 @@ def test_each_row_is_published_once_across_a_handover(postgres: str, tmp_path: P
         assert (tmp_path / "published").read_text().split() == [str(id) for id in range(1, count + 1)]
 
     psycopg = pytest.importorskip("psycopg")
-    create, send = typed("docs/outbox.md", "CREATE TABLE").splitlines()
+    create, send = typed("docs/consumers.md", "CREATE TABLE").splitlines()
     listens = "def drain" not in program
     with (
         psycopg.connect(postgres, autocommit=True) as database,
@@ -79,16 +79,16 @@ def test_no_row_of_four_concurrent_writers_is_skipped(postgres: str, tmp_path: P
         return [int(id) for id in (tmp_path / "published").read_text().split()]
 
     psycopg = pytest.importorskip("psycopg")
-    schema, _ = typed("docs/outbox.md", "CREATE TABLE").splitlines()
+    schema, _ = typed("docs/consumers.md", "CREATE TABLE").splitlines()
     program = EXAMPLES["relay"]
     if keeps_rows:
-        schema += typed("docs/outbox.md", "ALTER TABLE")
+        schema += typed("docs/consumers.md", "ALTER TABLE")
         select, delete, update = (
             "FROM outbox WHERE NOT published",
             "DELETE FROM outbox",
             "UPDATE outbox SET published = true",
         )
-        assert all(f"`{piece}`" in read("docs/outbox.md") for piece in (select, delete, update))
+        assert all(f"`{piece}`" in read("docs/consumers.md") for piece in (select, delete, update))
         program = program.replace(delete, update).replace("FROM outbox", select)
     with (
         psycopg.connect(postgres) as slow_writer,
@@ -114,7 +114,7 @@ def test_no_row_of_four_concurrent_writers_is_skipped(postgres: str, tmp_path: P
 
 @pytest.mark.shows("S12")
 def test_drain_publishes_each_row_once_behind_pgbouncer(tmp_path: Path) -> None:
-    create, _ = typed("docs/outbox.md", "CREATE TABLE").splitlines()
+    create, _ = typed("docs/consumers.md", "CREATE TABLE").splitlines()
     drain = EXAMPLES["drain"].replace("pause=5", "pause=0.1") + SERVE.replace("relay", "drain")
     with (
         Postgres().running() as server,

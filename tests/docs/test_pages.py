@@ -9,15 +9,12 @@ from pathlib import Path
 import pytest
 
 from tests.docs.markdown import examples
-from tests.docs.support_pages import PRINTED
+from tests.docs.support_pages import ELSEWHERE, PRINTED
 
 
 @pytest.mark.parametrize("page", PRINTED)
 def test_every_example_is_covered(page: str) -> None:
-    # printed/test_faults.py runs "supervisor" and "endless", tests/recipes/test_sharded_tenants.py runs "shards", and
-    # tests/integrations/test_migration_recipes.py runs the others.
-    elsewhere = {"supervisor", "endless", "shards", "django", "schema", "declaration", "env"}
-    assert set(examples(f"docs/{page}.md")) - elsewhere == set(PRINTED[page])
+    assert set(examples(f"docs/{page}.md")) == {*PRINTED[page], *ELSEWHERE.get(page, ())}
 
 
 @pytest.mark.parametrize(("page", "name"), [(page, name) for page, programs in PRINTED.items() for name in programs])

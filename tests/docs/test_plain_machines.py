@@ -1,4 +1,4 @@
-"""Checks the files for plain machines in docs/guide.md. tests/system/platforms/procedures.py runs its commands."""
+"""Checks the files for plain machines in docs/raft-group.md. tests/system/platforms/procedures.py runs its commands."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.support.project_files import ROOT, read
 
 UNIT = read("deploy/embedded/shop.service")
 SETTINGS = read("deploy/embedded/shop.env")
-PRINTED = [block.text for block in blocks("docs/guide.md") if block.language == "text"]
+PRINTED = [block.text for block in blocks("docs/raft-group.md") if block.language == "text"]
 
 
 def option(unit: str, name: str) -> list[str]:

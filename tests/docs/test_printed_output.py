@@ -22,7 +22,7 @@ from tests.support.project_files import files, read
 
 PAGES = [page for page in sorted(markdown_files()) if page.startswith(("README", "docs/"))]
 # Their text blocks are diagrams.
-INTERNALS = ("docs/architecture.md", "docs/protocol.md", "docs/raft.md", "docs/storage.md")
+INTERNALS = [f"docs/internals/{name}.md" for name in ("architecture", "protocol", "raft", "storage")]
 # A phrase ends at a placeholder or at punctuation, so a page may leave out the rest of a message.
 PHRASE_END = re.compile(r"%[\d.,-]*[a-z]|\{[^{}]*\}|[.,:;?!](?: |$)|\n|  +")
 WORDS = re.compile(r"(?<![\w=/.'-])[a-z]+(?: [a-z]+)+(?![\w=/-])")

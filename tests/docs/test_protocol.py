@@ -1,4 +1,4 @@
-"""Checks the operations, statuses and reply formats in docs/protocol.md against the code."""
+"""Checks the operations, statuses and reply formats in docs/internals/protocol.md against the code."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tenure.cluster.protocol.operations import ARGUMENTS
 from tests.ext.table.table_client import TableClient, acquire, ident
 from tests.support.project_files import read
 
-PAGE = read("docs/protocol.md")
+PAGE = read("docs/internals/protocol.md")
 # Matches "NAME | `[code, argument, …]`" and "NAME `[code, argument, …]`".
 ARRAYS = re.findall(r"([A-Z_]+) (?:\| )?`\[(\d+)((?:, [^`]*)?)\]`", PAGE.replace("[name, …]", "names"))
 

@@ -1,4 +1,4 @@
-"""Tests for the examples in docs/jobs/rate-limits.md."""
+"""Tests for the examples in docs/jobs/recipes.md."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.docs.markdown import examples
 from tests.docs.support_shop import open_shop
 from tests.support import eventually
 
-PROGRAM = examples("docs/jobs/rate-limits.md")["addresses"]
+PROGRAM = examples("docs/jobs/recipes.md")["addresses"]
 
 
 def test_rejected_run_waits_for_retry_after(tmp_path: Path) -> None:
@@ -33,7 +33,7 @@ def test_rejected_run_waits_for_retry_after(tmp_path: Path) -> None:
 
 
 @pytest.mark.shows("O23")
-@pytest.mark.parametrize("program", [PROGRAM, examples("docs/jobs/billing.md")["jobs"]], ids=["addresses", "billing"])
+@pytest.mark.parametrize("program", [PROGRAM, examples("docs/jobs/recipes.md")["jobs"]], ids=["addresses", "billing"])
 def test_printed_jobs_stay_within_the_rate_limit_of_stripe(program: str) -> None:
     (rate,) = re.findall(r"at_most=(\d+), per=1\)", program)
     requests_per_run = len(re.findall(r"stripe\.\w+\.\w+\(", program))

@@ -1,4 +1,4 @@
-"""Runs huey, uvicorn, HAProxy and Prometheus with the commands of docs/daemon.md."""
+"""Runs huey, uvicorn, HAProxy and Prometheus with the commands of docs/commands.md."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ def get(port: int, path: str) -> str:
 def start_api(reader: Reader, number: int, options: str = "") -> Terminal:
     """Start the printed command with frequent checks, on the port of the replica with this number."""
     needs("curl")
-    line = typed("docs/daemon.md", "--health-cmd").replace("8080", f"710{number}").replace("0.0.0.0", "127.0.0.1")
+    line = typed("docs/commands.md", "--health-cmd").replace("8080", f"710{number}").replace("0.0.0.0", "127.0.0.1")
     return reader.start(
         "exec " + line.replace("--health-cmd", f"--health-interval {INTERVAL_S} {options} --health-cmd")
     )
@@ -123,7 +123,7 @@ def test_huey_loses_no_task_in_orderly_handovers(reader: Reader, handovers: int)
     reader.save("app.py", HUEY)
     reader.save("done", "")
     reader.run(f"python -c 'import app; app.work.map(range({handovers + 1}))'")
-    line = "exec " + typed("docs/daemon.md", "huey_consumer")
+    line = "exec " + typed("docs/commands.md", "huey_consumer")
     replicas = [reader.start(line)]
     for number in range(handovers):
         replicas.append(reader.start(line))
@@ -144,7 +144,7 @@ def test_huey_loses_no_task_in_orderly_handovers(reader: Reader, handovers: int)
 def test_uvicorn_finishes_its_last_request_and_haproxy_follows(reader: Reader) -> None:
     needs("haproxy")
     leader, standby = start_leader_and_standby(reader)
-    backend = re.sub(r"10\.0\.0\.(\d):8080", r"127.0.0.1:710\1", typed("docs/daemon.md", "backend api"))
+    backend = re.sub(r"10\.0\.0\.(\d):8080", r"127.0.0.1:710\1", typed("docs/commands.md", "backend api"))
     reader.save("haproxy.cfg", f"{FRONTEND}\n{backend}\n")
     haproxy = reader.start("exec haproxy -db -f haproxy.cfg")
     first, second, _, proxy = reader.ports

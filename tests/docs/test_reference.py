@@ -58,7 +58,7 @@ def test_documented_files_and_methods_exist() -> None:
         for node in nodes(name)
         if isinstance(node, ast.ClassDef)
     }
-    methods = re.findall(r"`([A-Z]\w+)\.(\w+)`", read("docs/architecture.md"))
+    methods = re.findall(r"`([A-Z]\w+)\.(\w+)`", read("docs/internals/architecture.md"))
     missing += [f"{owner}.{method}" for owner, method in methods if method not in classes.get(owner, ())]
     assert not missing
 

@@ -1,4 +1,4 @@
-"""Runs the mail helper in docs/jobs/retries.md against a real SMTP server."""
+"""Runs the mail helper in docs/jobs/steps.md against a real SMTP server."""
 
 from __future__ import annotations
 

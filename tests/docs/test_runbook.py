@@ -28,7 +28,7 @@ def test_every_kind_of_problem_is_linked_to_a_page_that_names_it() -> None:
 
 def test_every_page_answers_the_same_questions() -> None:
     assert PAGES
-    for page in set(PAGES) - {"docs/runbook/everyday-tasks.md"}:
+    for page in PAGES:
         for part in ("```text", "\n## Is work affected?", "\n## What to do", "\n## It is over when"):
             assert part in read(page), page
 

@@ -43,7 +43,7 @@ def test_documented_limits_are_the_real_ones() -> None:
 def test_certificates_for_standalone_nodes_keep_a_client_from_posing_as_a_node(tmp_path: Path) -> None:
     needs("openssl")
     with Reader(tmp_path) as reader:
-        reader.run(typed("docs/deployment.md", "umask").replace("DNS:tenure-0.tenure", "IP:127.0.0.1"))
+        reader.run(typed("docs/standalone.md", "umask").replace("DNS:tenure-0.tenure", "IP:127.0.0.1"))
     of_node, of_client = (Tls(*[str(tmp_path / name)] * 3) for name in ("node.pem", "client.pem"))
     real, false = (f"127.0.0.1:{port}" for port in free_ports(2))
     secret = "a long random secret"

@@ -1,4 +1,4 @@
-"""Run the programs in docs/examples with the commands from docs/situations.md, and check their output."""
+"""Run the programs in docs/examples with the commands from docs/tutorial.md, and check their output."""
 
 from __future__ import annotations
 
@@ -48,9 +48,7 @@ PRINTED = {
         "the heartbeat continues",
     ],
 }
-PROGRAMS = [
-    line.removeprefix("python ") for line in typed("docs/situations.md", "docs/examples/orders.py").splitlines()
-]
+PROGRAMS = [line.removeprefix("python ") for line in typed("docs/tutorial.md", "docs/examples/orders.py").splitlines()]
 
 
 def test_page_lists_every_example() -> None:

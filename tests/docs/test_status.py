@@ -1,4 +1,4 @@
-"""Runs the export in docs/jobs/status.md, with its printed test and with real workers."""
+"""Runs the export in docs/jobs/recipes.md, with its printed test and with real workers."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def test_cancellation_and_deployment(tenure_local, monkeypatch):
 @pytest.mark.shows("V39")
 def test_export_is_started_watched_cancelled_and_handed_over(tmp_path: Path) -> None:
     pytest.importorskip("fastapi")
-    files = {f"{name}.py": text for name, text in examples("docs/jobs/status.md").items()}
+    files = {f"{name}.py": text for name, text in examples("docs/jobs/recipes.md", "## Show a run's status").items()}
     assert set(files) == {"exports.py", "test_exports.py"}
     files |= {"services.py": SERVICES, "test_workers.py": WITH_WORKERS}
     result = run_pytest(tmp_path, files, "-W", "ignore:Using `httpx` with")

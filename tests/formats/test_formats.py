@@ -13,7 +13,7 @@ from tests.formats.samples import make, stored
 pytestmark = [pytest.mark.quick, pytest.mark.shows("J3")]
 
 LEVELS = range(FIRST_FORMAT_LEVEL, FORMAT_LEVEL + 1)
-ADVICE = "other releases cannot read this: see 'Change a format' in docs/contributing.md"
+ADVICE = "other releases cannot read this: see 'Change a format' in docs/internals/contributing.md"
 
 
 @pytest.mark.parametrize("level", LEVELS)

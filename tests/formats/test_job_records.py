@@ -27,7 +27,7 @@ from tests.support import eventually
 
 pytestmark = pytest.mark.shows("J3")
 
-ADVICE = "open runs depend on these: see 'Change a format' in docs/contributing.md"
+ADVICE = "open runs depend on these: see 'Change a format' in docs/internals/contributing.md"
 
 OPEN = records.StoredRun("night", "b1", 1.5, 2, "in_doubt", wake_at=9.5, job="billing")
 

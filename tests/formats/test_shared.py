@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.quick, pytest.mark.shows("S8")]
 def test_stored_samples_do_not_change() -> None:
     then, now = stored(), samples()
     changed = {name: now.get(name, "(missing)") for name in then}
-    assert changed == then, "other releases depend on this: see 'Change a format' in docs/contributing.md"
+    assert changed == then, "other releases depend on this: see 'Change a format' in docs/internals/contributing.md"
     assert not now.keys() - then.keys(), "run 'python -m tests.formats' to store the new samples"
 
 

@@ -14,7 +14,7 @@ from tests.formats.store_samples import BODIES, EVENT, WRITE_ID, rate_limit, sam
 
 pytestmark = [pytest.mark.quick, pytest.mark.shows("J3")]
 
-ADVICE = "other releases depend on this format: see docs/contributing.md"
+ADVICE = "other releases depend on this format: see docs/internals/contributing.md"
 
 
 def named_tuples_in(value: Any) -> Iterator[Any]:

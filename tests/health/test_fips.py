@@ -62,7 +62,7 @@ def test_health_names_failing_work_and_a_schedule_goes_on(tmp_path: Path) -> Non
 
 @pytest.mark.parametrize(
     ("page", "name", "printed"),
-    [("docs/strategic.md", "ranked", "rebuilt by big-machine"), ("docs/monitoring.md", "job-metrics", "mail to ada")],
+    [("docs/electors.md", "ranked", "rebuilt by big-machine"), ("docs/monitoring.md", "job-metrics", "mail to ada")],
 )
 @pytest.mark.shows("S3")
 def test_printed_program_works(tmp_path: Path, page: str, name: str, printed: str) -> None:

@@ -121,9 +121,9 @@ class Servers:
             sys.stderr.write(self.log())
 
 
-def run_documented_example(page: str, directory: Path, line: str) -> None:
-    """Run the first example of a documentation page on SQLite until it has printed ``line`` twice."""
-    program = next(iter(examples(page).values()))
+def run_documented_example(page: str, name: str, directory: Path, line: str) -> None:
+    """Run an example of a documentation page on SQLite until it has printed ``line`` twice."""
+    program = examples(page)[name]
     # The example sleeps for three seconds, which may be too short on a busy machine.
     patient = program.replace("time.sleep(3)", "while not __import__('os').path.exists('may-end'): time.sleep(0.02)")
     with Servers(directory, {"program.py": patient}, TENURE_CONNECT="sqlite:///tenure.db") as servers:

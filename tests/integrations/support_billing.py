@@ -1,4 +1,4 @@
-"""The project in docs/jobs/billing.md, and scripts that drive it."""
+"""The project in docs/jobs/recipes.md, and scripts that drive it."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.integrations.support import Servers
 from tests.integrations.support_django import FILES, SETTINGS
 from tests.support.services import CONFIGURE_STRIPE
 
-RECIPE = examples("docs/jobs/billing.md")
+RECIPE = examples("docs/jobs/recipes.md")
 PREPARE = """
 import os, django; django.setup()
 from django.core.management import call_command

@@ -1,4 +1,4 @@
-"""The project in docs/integrations/django.md."""
+"""The project in docs/django.md."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def mail_settings(port: int | None = None) -> str:
     return "".join(f"EMAIL_{name.upper()} = {value!r}\n" for name, value in {"backend": backend, **options}.items())
 
 
-FILES = examples("docs/integrations/django.md")
+FILES = examples("docs/django.md")
 SETTINGS = """
 SECRET_KEY = "x"
 INSTALLED_APPS = ["shop", "tenure.integrations.django"]

@@ -371,12 +371,12 @@ def test_claimed_but_undispatched_run_goes_to_next_leader(monkeypatch: pytest.Mo
 
 
 def test_documented_example_runs(tmp_path: Path) -> None:
-    run_documented_example("docs/integrations/apscheduler.md", tmp_path, "report written")
+    run_documented_example("docs/task-queues.md", "reports", tmp_path, "report written")
 
 
 def test_documented_unit_test_passes(tmp_path: Path) -> None:
     result = run_pytest(
-        tmp_path, {f"{name}.py": text for name, text in examples("docs/integrations/apscheduler.md").items()}
+        tmp_path, {f"{name}.py": text for name, text in examples("docs/task-queues.md", "## APScheduler").items()}
     )
     assert "1 passed" in result.stdout, result.stdout + result.stderr
 

@@ -1,4 +1,4 @@
-"""Runs the recipe in docs/jobs/billing.md as printed, with Django, Stripe's SDK and SMTP."""
+"""Runs the recipe in docs/jobs/recipes.md as printed, with Django, Stripe's SDK and SMTP."""
 
 from __future__ import annotations
 

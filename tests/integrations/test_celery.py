@@ -57,7 +57,7 @@ class Beats:
         self.running: list[Terminal] = []
 
     def start(self) -> None:
-        self.running.append(self.reader.start(typed("docs/integrations/celery.md", "export") + " -l info"))
+        self.running.append(self.reader.start(typed("docs/task-queues.md", "export") + " -l info"))
 
     def sent(self) -> list[float]:
         """Return the sorted timestamps of the messages sent so far."""
@@ -261,7 +261,7 @@ def test_a_task_does_not_overlap_itself_on_two_prefork_workers(tenure_group: Nod
     tenure_group.start()
     (tmp_path / "messages").mkdir()
     (tmp_path / "app.py").write_text(WORKERS)
-    program = examples("docs/integrations/celery.md")["tasks"]
+    program = examples("docs/task-queues.md")["tasks"]
     for part, instead in SLOWLY.items():
         assert part in program
         program = program.replace(part, instead.replace("{nodes}", tenure_group.endpoints))
@@ -306,7 +306,7 @@ def test_a_task_does_not_overlap_itself_on_two_prefork_workers(tenure_group: Nod
 def test_documented_unit_tests_pass(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TENURE_CONNECT", "local")
     result = run_pytest(
-        tmp_path, {f"{name}.py": text for name, text in examples("docs/integrations/celery.md").items()}
+        tmp_path, {f"{name}.py": text for name, text in examples("docs/task-queues.md", "## Celery\n").items()}
     )
     assert "2 passed" in result.stdout, result.stdout + result.stderr
 
@@ -335,7 +335,7 @@ def test_documented_task_is_retried_and_finishes_during_warm_shutdown(
     tenure_group.start()
     (tmp_path / "messages").mkdir()
     (tmp_path / "app.py").write_text(WORKERS)
-    program = examples("docs/integrations/celery.md")["tasks"]
+    program = examples("docs/task-queues.md")["tasks"]
     for part, instead in {
         "connect(": f"connect({tenure_group.endpoints!r}, ",
         "    return f": FAILS_ONCE,

@@ -18,7 +18,7 @@ from tests.support.project_files import read
 pytest.importorskip("celery")
 pytestmark = pytest.mark.campaign
 
-PAGE = "docs/integrations/celery.md"
+PAGE = "docs/task-queues.md"
 WAIT = """    import os, time
     print("task began")
     while not os.path.exists("may-end"):
@@ -49,7 +49,7 @@ def reader(tmp_path: Path) -> Iterator[Reader]:
 
 def test_task_does_not_overlap_itself_and_beat_fails_over(reader: Reader) -> None:
     worker = reader.start("exec celery -A app worker -c 2 -l info")
-    _, beat = typed("docs/integrations/celery.md", "export").splitlines()
+    _, beat = typed("docs/task-queues.md", "export").splitlines()
     beats = [reader.start(f"exec {beat} -l info") for _ in range(2)]
     eventually(lambda: len(re.findall(r"succeeded in \S+ None", worker.printed())) >= 3, 120.0, "tasks are skipped")
     assert worker.printed().count("task began") == 1
@@ -62,7 +62,7 @@ def test_task_does_not_overlap_itself_and_beat_fails_over(reader: Reader) -> Non
 
 
 def test_worker_under_tenure_run_finishes_its_task_before_the_standby_starts(reader: Reader) -> None:
-    (line,) = re.findall(r"^tenure run .* celery -A shop worker$", read("docs/cli.md"), re.MULTILINE)
+    (line,) = re.findall(r"^tenure run .* celery -A shop worker$", read("docs/commands.md"), re.MULTILINE)
     reader.save("shop.py", APP)
     replicas = [reader.start(f"exec {line} -c 2 -l info") for _ in range(2)]
     reader.run("celery -A shop call tasks.rebuild_index")

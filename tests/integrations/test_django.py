@@ -1,4 +1,4 @@
-"""Tests that run the management commands and web servers of the project in docs/integrations/django.md."""
+"""Tests that run the management commands and web servers of the project in docs/django.md."""
 
 from __future__ import annotations
 
@@ -290,7 +290,7 @@ def test_development_setup_uses_project_database_and_time_zone(project: Path) ->
         servers.run("python manage.py migrate --run-syncdb")
         servers.run(f"python manage.py shell -c '{stock}'")
         assert not (project / "db.sqlite3-tenure").exists(), "management commands must not start tenure"
-        worker = servers.start(typed("docs/integrations/django.md", "tenure work"))
+        worker = servers.start(typed("docs/django.md", "tenure work"))
         assert servers.leaders() == {worker.pid}
         servers.run("python manage.py tenure jobs run reorder --yes")
         servers.wait_for("Subject: Order for stock 1")

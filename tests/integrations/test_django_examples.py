@@ -1,4 +1,4 @@
-"""Tests for the emails and the locking view in docs/integrations/django.md."""
+"""Tests for the emails and the locking view in docs/django.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests that run the application in docs/integrations/fastapi.md under real servers with several workers."""
+"""Tests that run the application in docs/fastapi.md under real servers with several workers."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ pytest.importorskip("uvicorn")
 pytest.importorskip("uvicorn_worker")
 httpx = pytest.importorskip("httpx")
 
-FILES = {f"{name}.py": text for name, text in examples("docs/integrations/fastapi.md").items()} | mail_helper()
+FILES = {f"{name}.py": text for name, text in examples("docs/fastapi.md").items()} | mail_helper()
 
 
 def status(url: str) -> int:
@@ -48,7 +48,7 @@ def test_development_setup_runs_job_once_and_shows_it_in_dashboard(tmp_path: Pat
     url = f"http://127.0.0.1:{port}/tenure"
     with MailServer() as mail, Servers(tmp_path, FILES, MAIL_SERVER=mail.address) as servers:
         mail.start()
-        line = typed("docs/integrations/fastapi.md", "uvicorn shop:app")
+        line = typed("docs/fastapi.md", "uvicorn shop:app")
         servers.start(f"{line.strip().replace('--workers 4', '--workers 2')} --port {port}")
         servers.wait_for("prices refreshed")
         eventually(lambda: status(f"{url}/api/jobs") == 401, 30.0, "the dashboard asks for a password")

@@ -1,4 +1,4 @@
-"""Tests that run the application in docs/integrations/flask.md under Gunicorn and the ``flask`` command."""
+"""Tests that run the application in docs/flask.md under Gunicorn and the ``flask`` command."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.testing.support_plugin import run_pytest
 pytest.importorskip("flask")
 httpx = pytest.importorskip("httpx")
 
-FILES = {f"{name}.py": text for name, text in examples("docs/integrations/flask.md").items()} | mail_helper()
+FILES = {f"{name}.py": text for name, text in examples("docs/flask.md").items()} | mail_helper()
 QUICK = {
     **FILES,
     "shop.py": with_pid_output(FILES["shop.py"]),
@@ -39,7 +39,7 @@ def test_leader_runs_in_one_gunicorn_worker_and_fails_over_after_kill(tmp_path: 
         Servers(tmp_path, {**QUICK, "shop.py": QUICK["shop.py"].replace("localhost:8025", mail.address)}) as servers,
     ):
         mail.start()
-        line = typed("docs/integrations/flask.md", "gunicorn wsgi")
+        line = typed("docs/flask.md", "gunicorn wsgi")
         master = servers.start(f"{line.strip()} --preload -b 127.0.0.1:{port}")
         (first,) = servers.leaders()
         os.kill(first, signal.SIGKILL)

@@ -1,4 +1,4 @@
-"""Runs the nightly mail of docs/integrations/fastapi.md through failovers of PostgreSQL that lose writes."""
+"""Runs the nightly mail of docs/fastapi.md through failovers of PostgreSQL that lose writes."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def customers():
             time.sleep(0.01)
         yield from range(batch * {BATCH}, (batch + 1) * {BATCH})
 """
-PROGRAM = examples("docs/integrations/fastapi.md")["shop"].replace("(1, 2, 3)", "customers()") + CUSTOMERS
+PROGRAM = examples("docs/fastapi.md")["shop"].replace("(1, 2, 3)", "customers()") + CUSTOMERS
 
 
 @pytest.mark.timeout(300)

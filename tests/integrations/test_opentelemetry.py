@@ -155,7 +155,7 @@ def test_metrics_cover_jobs(tenure_local: tenure.Coordinator) -> None:
 
 
 def test_documented_example_runs(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    program = examples("docs/events.md")["opentelemetry"]
+    program = examples("docs/monitoring.md")["opentelemetry"]
     (tmp_path / "program.py").write_text(program)
     runpy.run_path(str(tmp_path / "program.py"), run_name="__main__")
     assert capsys.readouterr().out == "report written\n"

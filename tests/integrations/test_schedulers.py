@@ -19,8 +19,8 @@ pytest.importorskip("periodiq", reason="needs the dependency group full")
 
 
 LINES = [
-    *typed("docs/integrations/others.md", "tenure run").splitlines(),
-    typed("docs/integrations/celery.md", "tenure run"),
+    *typed("docs/task-queues.md", "tenure run rq-cron").splitlines(),
+    typed("docs/task-queues.md", "tenure run celery-beat"),
 ]
 RQ = """
 import os, rq.cron

@@ -333,4 +333,4 @@ def test_variables_of_a_job_are_still_sent(tenure_local: tenure.Coordinator, eve
 
 @pytest.mark.full
 def test_example_runs() -> None:
-    assert "failed" in run_example("docs/integrations/sentry.md", "sentry")
+    assert "failed" in run_example("docs/monitoring.md", "sentry")

@@ -1,4 +1,4 @@
-"""Tests jobs on real servers during maintenance, crashes, failovers and restores. See ``docs/jobs/restores.md``."""
+"""Tests jobs on real servers during maintenance, crashes, failovers and restores. See ``docs/runbook/failover.md``."""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ from tests.support.project_files import (
 
 PRODUCT = ("cluster", "src")
 
-# The layers of docs/architecture.md, lowest first. A module belongs to the longest name that it starts with.
+# The layers of docs/internals/architecture.md, lowest first. A module belongs to the longest name that it starts with.
 LAYERS = {
     "runtime": "runtime errors _version",
     "foundation": "core",

@@ -97,7 +97,7 @@ def test_sdist_contains_sources_and_no_generated_files(built: Built) -> None:
         "LICENSE",
         "tox.ini",
         "deno.json",
-        "docs/protocol.md",
+        "docs/internals/protocol.md",
         "tests/support/__init__.py",
         "setup.py",
         "pyproject.toml",

@@ -1,4 +1,4 @@
-"""The commits whose data users may have stored. See docs/contributing.md."""
+"""The commits whose data users may have stored. See docs/internals/contributing.md."""
 
 from __future__ import annotations
 

@@ -110,4 +110,4 @@ def test_missing_dependency_names_the_command_that_installs_it() -> None:
     assert done.returncode == 1
     complaint, *commands = done.stderr.splitlines()
     assert "need the module hypothesis" in complaint
-    assert "\n".join(commands) in read("docs/contributing.md")
+    assert "\n".join(commands) in read("docs/internals/contributing.md")

@@ -1,4 +1,4 @@
-"""A pytest plugin that selects tests by tier. See docs/testing.md."""
+"""A pytest plugin that selects tests by tier. See docs/internals/testing.md."""
 
 from __future__ import annotations
 

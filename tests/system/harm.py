@@ -1,6 +1,6 @@
 """Measure how long two workers hold the same lock after a fault of the store.
 
-``python -m tests.system.harm`` prints the table for docs/performance.md. Worker A holds a 6-second lease and renews it.
+``python -m tests.system.harm`` prints the table for bench/README.md. Worker A holds a 6-second lease and renews it.
 After the fault, worker B tries to acquire it ten times per second. The holder of the conventional lock stops when a
 renewal is refused or its own deadline passes.
 

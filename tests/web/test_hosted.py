@@ -1,4 +1,4 @@
-"""Tests for the dashboard behind a Django, FastAPI or Flask login, configured as in docs/dashboard.md."""
+"""Tests for the dashboard behind a Django, FastAPI or Flask login, configured as in docs/monitoring.md."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.web.support_browser import Browser
 httpx = pytest.importorskip("httpx")
 pytest.importorskip("starlette")
 
-EXAMPLES = examples("docs/dashboard.md")
+EXAMPLES = examples("docs/monitoring.md")
 PAUSE, ACTION_HEADERS = {"command": "pause", "name": "mail"}, {"X-Tenure": "1"}
 DJANGO = {
     "urls.py": EXAMPLES["django_urls"],
@@ -287,7 +287,7 @@ def test_superuser_logs_in_to_django_and_presses_a_button(browser: Browser, tmp_
 
 def test_admin_logs_in_to_a_dashboard_that_anyone_may_view(browser: Browser, tmp_path: Path) -> None:
     pytest.importorskip("fastapi")
-    program = examples("docs/integrations/fastapi.md")["shop"].replace("=password)", "=password, insecure=True)")
+    program = examples("docs/fastapi.md")["shop"].replace("=password)", "=password, insecure=True)")
     port, files = free_ports(1)[0], {"shop.py": program, **mail_helper()}
     url = f"http://127.0.0.1:{port}/tenure/"
     variables = {"TENURE_CONNECT": "sqlite:///tenure.db", "TENURE_ADMIN_PASSWORD": "only-on-my-laptop"}

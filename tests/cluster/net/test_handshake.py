@@ -200,7 +200,7 @@ def test_acceptor_checks_cluster_id_independently() -> None:
 
 
 def test_handshake_matches_documentation() -> None:
-    """The messages are built by hand from docs/protocol.md, without the handshake module's helpers."""
+    """The messages are built by hand from docs/internals/protocol.md, without the handshake module's helpers."""
     two = acceptor()
     hello = ["tenure", PROTOCOL_VERSION, "client", b"", "web-1:4711", b"K" * 16, nonce(1), {}, 1]
     challenge = unpack(two.receive(pack(hello)) or b"")

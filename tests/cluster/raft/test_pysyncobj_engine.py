@@ -98,8 +98,8 @@ def test_pysyncobj_is_imported_lazily() -> None:
 
 
 def table_of_methods() -> dict[str, str]:
-    """Return the category of each method (stock, wrapped, ours or never) from the table in ``docs/raft.md``."""
-    text = (Path(__file__).resolve().parents[3] / "docs" / "raft.md").read_text(encoding="utf-8")
+    """Return the category of each method (stock, wrapped, ours or never) from ``docs/internals/raft.md``."""
+    text = (Path(__file__).resolve().parents[3] / "docs/internals/raft.md").read_text(encoding="utf-8")
     rows = re.findall(r"^\| ((?:`\w+`(?:, )?)+) \| (stock|wrapped|ours|never) \|", text, re.MULTILINE)
     return {name: kind for names, kind in rows for name in re.findall(r"`(\w+)`", names)}
 

@@ -1,4 +1,4 @@
-"""State that a node must keep across a restart (hazards s13, s14 and s20 in docs/raft.md).
+"""State that a node must keep across a restart (hazards s13, s14 and s20 in docs/internals/raft.md).
 
 Each scenario also runs with storage that behaves like pysyncobj's usual configuration: the term and vote are not saved,
 snapshots are kept in memory, and the last dump written by a forked child wins. Two checks guard against this: each file

@@ -1,4 +1,4 @@
-"""Scenarios in which pysyncobj loses or wrongly acknowledges entries (hazards s02, s03, s10 and s11 in docs/raft.md).
+"""pysyncobj loses or wrongly acknowledges entries (hazards s02, s03, s10 and s11 in docs/internals/raft.md).
 
 The test delivers every message itself, in TCP order. Each scenario must pass on the unmodified node, and must fail when
 the safeguards against its hazard are disabled.

@@ -1,4 +1,4 @@
-"""Snapshot and restart scenarios (hazards s01, s04, s05, s06, s07 and s12 in docs/raft.md).
+"""Snapshot and restart scenarios (hazards s01, s04, s05, s06, s07 and s12 in docs/internals/raft.md).
 
 As in ``test_scenario_log``, each scenario runs both on the unmodified node and with its safeguards disabled.
 """

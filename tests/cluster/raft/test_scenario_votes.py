@@ -1,4 +1,4 @@
-"""Elections: hazards s15 and s18 in docs/raft.md, pauses, isolated leaders and the ``has_fresh_majority`` guarantee."""
+"""Elections: hazards s15 and s18 in docs/internals/raft.md, pauses, isolated leaders and ``has_fresh_majority``."""
 
 from __future__ import annotations
 

@@ -55,7 +55,8 @@ def repeats_after_restart(service: Service) -> int:
 
 @pytest.mark.full
 def test_every_program_has_a_broker() -> None:
-    assert set(examples("docs/consumers.md")) == set(BROKERS)
+    # test_outbox.py runs "relay" and "drain".
+    assert set(examples("docs/consumers.md")) == {*BROKERS, "relay", "drain"}
 
 
 @pytest.mark.full

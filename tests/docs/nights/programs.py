@@ -20,7 +20,7 @@ from tenure.jobs import Job
 from tests.docs.markdown import examples, mail_helper
 from tests.simulation.billing.threads import block_on
 
-PAGE = "docs/jobs/every-customer.md"
+PAGE = "docs/jobs/recipes.md"
 SOCKET_TIMEOUT_S = 30.0
 
 Condition = Literal["works", "refuses connections", "is busy", "hangs"]
@@ -47,9 +47,9 @@ REPORTS = examples(PAGE)["reports"]
 PROGRAMS = {
     "reports": Program(REPORTS, "reports", "report", may_repeat=True),
     "letters": Program(REPORTS + examples(PAGE)["once"] + "report = letter", "reports", "letter"),
-    "django": Program(examples("docs/integrations/django.md")["jobs"], "reorder", "order-stock", may_drop=False),
+    "django": Program(examples("docs/django.md")["jobs"], "reorder", "order-stock", may_drop=False),
     "fastapi": Program(
-        examples("docs/integrations/fastapi.md")["shop"].replace("(1, 2, 3)", "customer_ids()"),
+        examples("docs/fastapi.md")["shop"].replace("(1, 2, 3)", "customer_ids()"),
         "statements",
         "statement",
         has_daily_ids=True,

@@ -152,7 +152,7 @@ def test_long_list_without_a_schedule_pages_unless_late_after_covers_it(option: 
 
 @pytest.mark.shows("Q23")
 def test_busy_tenant_does_not_hold_up_another() -> None:
-    (limit,) = re.findall(r"`(tenure.Limit\(.*?tenant.*?)`", read("docs/jobs/rate-limits.md"))
+    (limit,) = re.findall(r"`(tenure.Limit\(.*?tenant.*?)`", read("docs/jobs/recipes.md"))
     child = f"""
 @tenure.job(coordinator, "letter")
 def report(run, customer):

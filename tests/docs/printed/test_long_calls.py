@@ -53,7 +53,7 @@ def tenants_in(shard, shards):
 send = publish = aggregate = step
 """
 SQLITE = "sqlite:///tenure.db"
-OUTBOX = examples("docs/outbox.md")
+OUTBOX = examples("docs/consumers.md")
 SERVE_RELAY = "tenure.serve(coordinator, relay)"
 
 
@@ -90,7 +90,7 @@ def hand_over(directory: Path, program: str, successor_steps: int, **variables: 
 
 @pytest.mark.parametrize(
     "program",
-    [examples("docs/leader.md")["drain"], examples("docs/unhealthy-replicas.md")["export"]],
+    [examples("docs/leader.md")["drain"], examples("docs/failures.md")["export"]],
     ids=["mail", "export"],
 )
 def test_successor_goes_on_with_the_next_item(tmp_path: Path, program: str) -> None:
@@ -105,7 +105,7 @@ def test_successor_goes_on_with_the_next_item(tmp_path: Path, program: str) -> N
 )
 def test_successor_publishes_the_rest_of_the_batch(postgres: str, tmp_path: Path, program: str) -> None:
     psycopg = pytest.importorskip("psycopg")
-    create, _ = typed("docs/outbox.md", "CREATE TABLE").splitlines()
+    create, _ = typed("docs/consumers.md", "CREATE TABLE").splitlines()
     with psycopg.connect(postgres, autocommit=True) as database:
         database.execute(f"DROP TABLE IF EXISTS outbox; {create}")
         database.execute("INSERT INTO outbox (payload) SELECT 'old' FROM generate_series(1, %s)", [len(ITEMS)])

@@ -46,7 +46,7 @@ class Operator:
         self._restored_to = min(restored_to, self._restored_to or restored_to)
         self._to_repeat += [command for at, command in self._given if at >= restored_to]
         if self._started_by_hand_at >= restored_to and not self._world.program.whole_life:
-            # docs/jobs/restores.md: a lost run that was started by hand leaves no trace, and neither do its children.
+            # docs/runbook/failover.md: a lost run that was started by hand leaves no trace, nor do its children.
             for invoice in self._shop.invoices.values():
                 if invoice.charged_at >= restored_to:
                     invoice.may_repeat = True
@@ -64,7 +64,7 @@ class Operator:
                 await self._world.patiently(remedy)
                 self._commanded()
 
-    # docs/jobs/failovers.md
+    # docs/runbook/failover.md
 
     async def _answer_incident(self) -> None:
         if (incident := await self._jobs.incident()) is not None:
@@ -73,7 +73,7 @@ class Operator:
         while self._to_repeat:
             await self.give(self._to_repeat.pop(0))
 
-    # docs/jobs/failed-runs.md
+    # docs/jobs/steps.md
 
     async def _retry_failed(self) -> None:
         if self._shop.conditions["service down"] or self._shop.conditions["database down"]:

@@ -42,7 +42,7 @@ def bill(run, pk):
     Invoice.objects.filter(pk=pk).update(paid=True)
 """
 MAILER = mail_helper()["mailer.py"]
-RECIPE = examples("docs/jobs/billing.md")["jobs"]
+RECIPE = examples("docs/jobs/recipes.md")["jobs"]
 
 
 class Program(NamedTuple):
@@ -67,7 +67,7 @@ PROGRAMS = {
     "recipe-monthly": Program(RECIPE, whole_life=True, monthly=True),
     "keys": Program(KEYS_ONLY),
     "keys-monthly": Program(KEYS_ONLY, monthly=True),
-    "mail": Program(examples("docs/integrations/fastapi.md")["shop"], "statements", "statement", mails=True),
+    "mail": Program(examples("docs/fastapi.md")["shop"], "statements", "statement", mails=True),
 }
 
 

@@ -42,7 +42,7 @@ process depend on the machine's load, and are only reported.
 
 `standalone` instead runs the standalone nodes with their restore, and the Kubernetes Lease backend from inside pods.
 `systemd` runs three nodes and their workers as systemd units, and stops, kills and reboots them. It then
-does the same with the unit of docs/daemon.md. `daemon` takes that page's container through a rollout and a crash.
+does the same with the unit of docs/commands.md. `daemon` takes that page's container through a rollout and a crash.
 
 `plain` installs the guide's service on three machines with systemd, and follows all of these procedures, or the named
 ones. It restarts the services after each. No accepted order may be lost or charged twice, and the runbook's "It is

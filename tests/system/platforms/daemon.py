@@ -1,4 +1,4 @@
-"""Follows the section on containers in docs/daemon.md, through a rollout and the crash of a machine."""
+"""Follows the section on containers in docs/commands.md, through a rollout and the crash of a machine."""
 
 from __future__ import annotations
 
@@ -56,14 +56,14 @@ def _moving(done: list[Work], what: str) -> Iterator[None]:
 
 def on_kubernetes(shell: Shell, address: str, machines: list[str]) -> None:
     service = Kubernetes(shell, "statefulset", machines)
-    health = typed("docs/daemon.md", "kubectl exec")
+    health = typed("docs/commands.md", "kubectl exec")
     cluster_id = "kubectl exec statefulset/shop -- tenure status | grep '^cluster id'"
     with _recording(address) as done:
         print_line("deploying the container")
         shell.run(RESTRICT_PODS)
-        shell.run(typed("docs/daemon.md", "openssl rand"))
-        shell.run(typed("docs/daemon.md", "kubectl apply"))
-        shell.run(typed("docs/guide.md", "kubectl create configmap"))
+        shell.run(typed("docs/commands.md", "openssl rand"))
+        shell.run(typed("docs/commands.md", "kubectl apply"))
+        shell.run(typed("docs/raft-group.md", "kubectl create configmap"))
         wait(lambda: done, "the program works")
         group = shell.run(cluster_id)
 

@@ -35,7 +35,7 @@ def copy_checkout(source: Path, target: Path) -> None:
         shutil.copy(source / name, target)
     shutil.copytree(FILES, target / "image", ignore=ignored)
     app = (target / "deploy/embedded/app.py").read_text()
-    (target / "image/second_app.py").write_text(app + examples("docs/guide.md")["release"])
+    (target / "image/second_app.py").write_text(app + examples("docs/raft-group.md")["release"])
 
 
 def _fingerprint(shell: Shell) -> str:
@@ -59,12 +59,12 @@ def _building(shell: Shell) -> Iterator[None]:
 
 def build_systemd(shell: Shell) -> None:
     """Build a machine on which the docs' command has installed tenure. Any change of tenure compiles it again."""
-    _build_machine(shell, SYSTEMD, "standalone", typed("docs/deployment.md", "python3 -m venv"))
+    _build_machine(shell, SYSTEMD, "standalone", typed("docs/standalone.md", "python3 -m venv"))
 
 
 def build_plain_machine(shell: Shell) -> None:
     """Build a machine on which the first of the guide's commands has run, because only that one needs the network."""
-    lines = [line for block in blocks("docs/guide.md") for line in block.text.splitlines()]
+    lines = [line for block in blocks("docs/raft-group.md") for line in block.text.splitlines()]
     (install,) = [line for line in lines if line.startswith("python3 -m venv")]
     _build_machine(shell, PLAIN_MACHINE, "shop", install)
 
@@ -82,18 +82,18 @@ def build(shell: Shell, images: tuple[str, ...], *, save: bool) -> list[str]:
     """
     stages = {RELEASES[0]: "first-release", RELEASES[1]: "second-release", NODE: "node", LEASE_CLIENT: "lease-client"}
     tag = _fingerprint(shell)
-    shell.run(typed("docs/guide.md", "cp -r"))
+    shell.run(typed("docs/raft-group.md", "cp -r"))
     with _building(shell):
         if not shell.succeeds(f"docker image inspect --format . tenure-test-node:{tag} tenure-test-shop:{tag}"):
-            printed = typed("docs/deployment.md", "docker build") + "\ncd my-shop\n"
-            printed += typed("docs/guide.md", "docker build")
+            printed = typed("docs/standalone.md", "docker build") + "\ncd my-shop\n"
+            printed += typed("docs/raft-group.md", "docker build")
             shell.run(printed.replace("docker build", BUILD), limit_s=BUILD_LIMIT_S)
             shell.run(f"docker tag {NODE} tenure-test-node:{tag}; docker tag {RELEASES[0]} tenure-test-shop:{tag}")
         for image in images:
             if image == DAEMON:
                 # This one starts from NODE, which must come before it. Its program reports to the test.
                 shell.run("install image/consume.py deploy/daemon/consume")
-                shell.run(typed("docs/daemon.md", "docker build").splitlines()[-1].replace("docker build", BUILD))
+                shell.run(typed("docs/commands.md", "docker build").splitlines()[-1].replace("docker build", BUILD))
                 continue
             shell.run(f"{BUILD} -f image/Containerfile --build-arg TAG={tag} --target {stages[image]} -t {image} .")
         if save:

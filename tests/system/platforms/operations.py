@@ -55,14 +55,14 @@ def rollback(trial: Trial, random: Random) -> None:
 def new_secret(trial: Trial, random: Random) -> None:
     """the two rollouts that change the secret"""
     service = trial.service
-    service.run(typed("docs/guide.md", "openssl rand -hex 32; cat shop.secret"))
+    service.run(typed("docs/security.md", "openssl rand -hex 32; cat shop.secret"))
     service.roll_out_secrets()
     doctor = "kubectl exec statefulset/shop -- tenure doctor || true"
     wait(
         lambda: "every replica lists the same secret first" in service.run(doctor),
         "`tenure doctor` confirms the new secret",
     )
-    service.run(typed("docs/guide.md", "head -n 1"))
+    service.run(typed("docs/security.md", "head -n 1"))
     service.roll_out_secrets()
 
 

@@ -18,8 +18,8 @@ from tests.system.platforms.shell import wait
 from tests.system.platforms.systemd import Machines
 from tests.system.year.datacenter import Halted
 
-VARIABLES = typed("docs/guide.md", "set -a; . /etc/shop/shop.env").splitlines()[0]
-RELEASE = typed("docs/guide.md", "/opt/shop systemctl restart shop")
+VARIABLES = typed("docs/raft-group.md", "set -a; . /etc/shop/shop.env").splitlines()[0]
+RELEASE = typed("docs/raft-group.md", "/opt/shop systemctl restart shop")
 RESTART = RELEASE.partition("\n")[2]
 # How long an incident is watched for a check that passes too early.
 WATCH_S = 15
@@ -50,7 +50,7 @@ class Site:
         self.owed: list[int] = []
         self._prefix = f"{subnet}.1."
         self._numbers = count(1)
-        self.shell.run(typed("docs/guide.md", "cp -r"))
+        self.shell.run(typed("docs/raft-group.md", "cp -r"))
         self.shell.run(
             f"sed -i 's/10[.]0[.]0[.]/{self._prefix}/g' my-shop/shop.env\n"
             f"sed -i 's/key_ttl=3600/key_ttl={KEY_TTL_S}/' my-shop/app.py\n"

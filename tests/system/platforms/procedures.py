@@ -23,11 +23,11 @@ NO_QUORUM = "docs/runbook/no-quorum.md"
 NOT_READY = "docs/runbook/not-ready.md"
 SECRETS = "docs/runbook/secrets.md"
 CHECKED_PAGES = (DISK_FULL, MACHINE_DOWN, NO_QUORUM, NOT_READY, SECRETS)
-GUIDE = "docs/guide.md"
-FAILOVERS = "docs/jobs/failovers.md"
+GUIDE = "docs/raft-group.md"
+FAILOVERS = "docs/runbook/failover.md"
 
-INSTALL = typed("docs/guide.md", "systemctl enable --now shop")
-SAVE_ID = typed("docs/guide.md", ">> /etc/shop/shop.env")
+INSTALL = typed("docs/raft-group.md", "systemctl enable --now shop")
+SAVE_ID = typed("docs/raft-group.md", ">> /etc/shop/shop.env")
 FAULTY_MIGRATION = """
 @background.migration("schema-v3", is_applied=lambda: shop.schema_version() >= 3)
 def add_discounts():
@@ -48,9 +48,9 @@ TWO_NODE_RESTARTS_S = 70
 
 def install(site: Site) -> None:
     """Paste all the guide's blocks at once, on the first machine long before the others."""
-    site.shell.inside("my-shop").run(typed("docs/guide.md", "> password.env"))
+    site.shell.inside("my-shop").run(typed("docs/raft-group.md", "> password.env"))
     first, *others = [site.add() for _ in range(3)]
-    status = typed("docs/guide.md", "set -a; . /etc/shop/shop.env")
+    status = typed("docs/raft-group.md", "set -a; . /etc/shop/shop.env")
     # A terminal goes on after a command has failed.
     pasted = f"set +e\n{INSTALL}\n{status}\n{SAVE_ID}"
     began = time.time()
@@ -287,7 +287,7 @@ def _await_resumption(site: Site) -> None:
 def _back_up(site: Site, host: str) -> tuple[str, str]:
     """Return the path of a backup that all machines have but only root can read, and the time at which it began."""
     began = time.strftime("%FT%TZ", time.gmtime())
-    saved = site.run(host, typed("docs/guide.md", "tenure snapshot save"))
+    saved = site.run(host, typed("docs/runbook/no-quorum.md", "$(date +%F)"))
     (file,) = re.findall(r"^backup +(\S+)", saved, re.MULTILINE)
     site.run(host, f"install -m 600 {file} /shared/backup; rm {file}")
     return "/shared/backup", began
@@ -345,21 +345,21 @@ def new_secret(site: Site) -> None:
     first, *_, last = site.hosts
     site.leaked = site.run(first, "cat /etc/shop/shop.secret")
     site.check_not_over(SECRETS, "while the leaked secret is in use", watch_s=0)
-    roll_out = typed("docs/guide.md", "shop.secret /etc/shop systemctl")
+    roll_out = typed("docs/security.md", "shop.secret /etc/shop systemctl")
 
     def change(edit: str) -> None:
         site.run(first, edit)
         for host in site.hosts[1:]:
             site.copy(first, "shop.secret", host)
 
-    change(typed("docs/guide.md", "openssl rand -hex 32; cat shop.secret"))
+    change(typed("docs/security.md", "openssl rand -hex 32; cat shop.secret"))
     for host in site.hosts:
         site.run(host, roll_out)
     confirmation = mentioned(SECRETS, "every replica lists the same secret first")
     wait(lambda: confirmation in site.output(first, "tenure doctor"), "`tenure doctor` confirms the new secret")
     site.check_not_over(SECRETS, "without the second round", watch_s=0)
 
-    change(typed("docs/guide.md", "head -n 1"))
+    change(typed("docs/security.md", "head -n 1"))
     for host in site.hosts[:-1]:
         site.run(host, roll_out)
     site.run(last, roll_out.splitlines()[0])

@@ -87,7 +87,7 @@ class Service(ABC):
 
     def _create_secrets(self) -> None:
         # The block's other commands build the images.
-        self.shell.run(typed("docs/guide.md", "docker build").splitlines()[-1])
+        self.shell.run(typed("docs/raft-group.md", "docker build").splitlines()[-1])
 
     def _switch_image(self) -> None:
         self._image, self._other_image = self._other_image, self._image
@@ -115,9 +115,9 @@ class Kubernetes(Service):
     def install(self) -> None:
         self._create_secrets()
         self.run(RESTRICT_PODS)
-        self.run(typed("docs/guide.md", "kubectl apply"))
+        self.run(typed("docs/raft-group.md", "kubectl apply"))
         if self.kind == "statefulset":
-            self.run(typed("docs/guide.md", "kubectl create configmap"))
+            self.run(typed("docs/raft-group.md", "kubectl create configmap"))
 
     def release(self) -> None:
         self._set_other_image()
@@ -132,11 +132,11 @@ class Kubernetes(Service):
         self._await_rollout()
 
     def roll_out_secrets(self) -> None:
-        self.run(typed("docs/guide.md", "kubectl rollout restart"))
+        self.run(typed("docs/security.md", "kubectl rollout restart"))
 
     def swap_secret(self) -> None:
         self.run("mv shop.secret kept.secret; openssl rand -hex 32 > shop.secret")
-        replace, restart, _ = typed("docs/guide.md", "kubectl rollout restart").splitlines()
+        replace, restart, _ = typed("docs/security.md", "kubectl rollout restart").splitlines()
         self.run(f"{replace}\n{restart}")
         logs = "kubectl logs --selector app=shop --tail=-1 || true"
         wait(lambda: "different secrets" in self.run(logs), "a replica says that the secrets differ")
@@ -148,13 +148,13 @@ class Kubernetes(Service):
 
     def scale(self, number: int) -> None:
         self.wanted = number
-        self.run(typed("docs/guide.md", "kubectl scale").replace("=5", f"={number}"))
+        self.run(typed("docs/raft-group.md", "kubectl scale").replace("=5", f"={number}"))
 
     def evict(self, replica: Replica) -> None:
         self.run(f"kubectl delete pod {replica.name}")
 
     def drain(self, machine: str) -> None:
-        self.run(f"MACHINE={machine}\n" + typed("docs/guide.md", "kubectl drain"))
+        self.run(f"MACHINE={machine}\n" + typed("docs/raft-group.md", "kubectl drain"))
 
     def crash(self, machines: Sequence[str]) -> None:
         # The network goes first, because a machine that loses power does not close its connections.
@@ -171,7 +171,7 @@ class Kubernetes(Service):
         self.run(f"docker start {' '.join(self.machines)}")
 
     def _set_other_image(self) -> None:
-        self.run(typed("docs/guide.md", "kubectl set image").replace(RELEASES[1], self._other_image))
+        self.run(typed("docs/raft-group.md", "kubectl set image").replace(RELEASES[1], self._other_image))
 
     def _await_rollout(self) -> None:
         self.run("kubectl rollout status statefulset/shop")
@@ -190,7 +190,7 @@ class Compose(Service):
             "services": {"shop": {"cgroup_parent": cgroup_parent(shell), "cpu_shares": CPU_SHARES}},
         }
         (shell.directory / "compose.override.yaml").write_text(json.dumps(override))
-        self._export, self._up = typed("docs/guide.md", "export SHOP_SECRET").splitlines()
+        self._export, self._up = typed("docs/raft-group.md", "export SHOP_SECRET").splitlines()
 
     def adapt(self, commands: str) -> str:
         return f"{self._export}\n" + commands.replace("kubectl exec statefulset/shop --", "docker compose exec shop")
@@ -210,7 +210,7 @@ class Compose(Service):
         self._create_secrets()
         self._write_image()
         self.run(self._up)
-        self.run(typed("docs/guide.md", ">> .env"))
+        self.run(typed("docs/raft-group.md", ">> .env"))
 
     def release(self) -> None:
         self._switch_image()
@@ -233,7 +233,7 @@ class Compose(Service):
 
     def scale(self, number: int) -> None:
         self.wanted = number
-        self.run(typed("docs/guide.md", "--scale").replace("=5", f"={number}"))
+        self.run(typed("docs/raft-group.md", "--scale").replace("=5", f"={number}"))
 
     def evict(self, replica: Replica) -> None:
         self.run(f"docker stop {replica.name}; docker start {replica.name}")
@@ -261,11 +261,11 @@ class Compose(Service):
         file = self.shell.directory / "compose.yaml"
         good = file.read_text()
         file.write_text(re.sub("start_period: .+", patience, good.replace("/readyz", probed_path)))
-        printed = self.run(typed("docs/guide.md", "./release.sh") + " 2>&1 || echo withdrawn")
+        printed = self.run(typed("docs/raft-group.md", "./release.sh") + " 2>&1 || echo withdrawn")
         file.write_text(good)
         if not printed.endswith("withdrawn\n") or {each.name for each in self.replicas()} != old:
             raise Halted("release.sh did not withdraw an unhealthy release")
         return printed
 
     def _replace_all(self) -> None:
-        self.run(typed("docs/guide.md", "./release.sh"))
+        self.run(typed("docs/raft-group.md", "./release.sh"))

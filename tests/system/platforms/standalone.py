@@ -1,4 +1,4 @@
-"""Follows docs/deployment.md, the repairs in docs/runbook/, and the section on Kubernetes in docs/more-stores.md."""
+"""Follows docs/standalone.md, the repairs in docs/runbook/, and the section on Kubernetes in docs/stores.md."""
 
 from __future__ import annotations
 
@@ -42,10 +42,10 @@ def nodes_on_kubernetes(shell: Shell) -> None:
     print_line("deploying the nodes")
     shell.run(RESTRICT_PODS)
     shell.run(typed("docs/security.md", "umask"))
-    shell.run(typed("docs/deployment.md", "umask"))
-    shell.run(typed("docs/deployment.md", "kubectl create secret"))
+    shell.run(typed("docs/standalone.md", "umask"))
+    shell.run(typed("docs/standalone.md", "kubectl create secret"))
     # The API server validates the policy, but this cluster does not enforce it.
-    shell.run("kubectl apply -f - <<END\n" + typed("docs/deployment.md", "kind: NetworkPolicy") + "END")
+    shell.run("kubectl apply -f - <<END\n" + typed("docs/standalone.md", "kind: NetworkPolicy") + "END")
     _add_record(shell, "before-backup")
     shell.run(f"{IN_POD} tenure snapshot save saved; kubectl exec tenure-0 -- cat saved >tenure.backup")
     _add_record(shell, "after-backup")
@@ -62,7 +62,7 @@ def nodes_on_kubernetes(shell: Shell) -> None:
         raise Halted("the group's records are not those of the backup")
 
     print_line("recovering from one volume")
-    recover = typed("docs/runbook/no-quorum.md", "--save survivor")
+    recover = typed("docs/runbook/no-quorum.md", "cat survivor")
     _repair(shell, recover + "\n" + restore.replace("for n in 0 1 2", "for n in 1 2"))
     if _add_record(shell, "after-backup"):
         raise Halted("the recovery has lost a record of the surviving volume")
@@ -74,7 +74,7 @@ def nodes_under_compose(shell: Shell, network: str) -> None:
     with (shell.directory / "deploy/compose.yaml").open("a") as file:
         file.write(f"networks: {{default: {{name: {network}, external: true}}}}\n")
     shell.run(typed("docs/security.md", "umask"))
-    export, up, status = typed("docs/deployment.md", "docker compose").splitlines()
+    export, up, status = typed("docs/standalone.md", "docker compose").splitlines()
     try:
         # The image has already been built from the same file.
         shell.run(f"{export}\n" + up.replace("--build ", ""))

@@ -1,4 +1,4 @@
-"""Follows the sections on systemd in docs/deployment.md and docs/daemon.md, on three containers that run systemd."""
+"""Follows the sections on systemd in docs/standalone.md and docs/commands.md, on three containers that run systemd."""
 
 from __future__ import annotations
 
@@ -103,8 +103,8 @@ def _install(machines: Machines) -> None:
     for host in HOSTS:
         shell.run(f"sed -i 's/^TENURE_ADVERTISE=.*/TENURE_ADVERTISE={host}:7101/' deploy/systemd/node.env")
         # The line that installs tenure needs the network, so it has run in the image.
-        machines.run(host, typed("docs/deployment.md", "systemctl enable --now tenure"))
-        machines.run(host, typed("docs/deployment.md", "systemctl enable --now worker"))
+        machines.run(host, typed("docs/standalone.md", "systemctl enable --now tenure"))
+        machines.run(host, typed("docs/standalone.md", "systemctl enable --now worker"))
     for name, reader in PRIVATE_FILES.items():
         for user in ("tenure", "worker", "nobody"):
             if machines.succeeds(HOSTS[0], f"runuser -u {user} -- test -r /etc/tenure/{name}") != (user == reader):
@@ -192,14 +192,14 @@ def _signal_daemon(machines: Machines, leader: str, commands: str) -> None:
 
 def daemon_unit(shell: Shell, network: str) -> None:
     with _boot(shell, network) as machines:
-        print_line("installing the unit of docs/daemon.md")
-        shell.run(typed("docs/daemon.md", "openssl rand"))
+        print_line("installing the unit of docs/commands.md")
+        shell.run(typed("docs/commands.md", "openssl rand"))
         shell.run(r"sed -i 's/10[.]0[.]0[.]/tenure-/g' deploy/daemon/tenure.env")
         for host in HOSTS:
-            machines.run(host, typed("docs/daemon.md", "systemctl enable"))
+            machines.run(host, typed("docs/commands.md", "systemctl enable"))
         host, token = _await_daemon(machines, after=0)
         _signal_daemon(machines, host, "systemctl reload consumer")
-        _signal_daemon(machines, host, typed("docs/daemon.md", "systemctl kill"))
+        _signal_daemon(machines, host, typed("docs/commands.md", "systemctl kill"))
         _signal_daemon(machines, host, "systemctl kill --signal HUP consumer")
 
         print_line("systemctl stop consumer")
@@ -209,7 +209,7 @@ def daemon_unit(shell: Shell, network: str) -> None:
         stopped = host
         host, token = _await_daemon(machines, after=token)
         machines.run(stopped, "systemctl start consumer")
-        check = typed("docs/daemon.md", "/opt/tenure/bin/tenure health")
+        check = typed("docs/commands.md", "/opt/tenure/bin/tenure health")
         wait(lambda: all(machines.succeeds(each, check) for each in HOSTS), "`tenure health` reports no problem")
 
         print_line("killing `tenure run`")

@@ -123,7 +123,7 @@ class Trial:
         ledger = self.recorder.ledger
         refreshes = ledger.read().refreshes
         wait(lambda: not self.unshipped(), "every accepted order is shipped")
-        check = self.service.adapt(typed("docs/guide.md", "tenure health"))
+        check = self.service.adapt(typed("docs/raft-group.md", "tenure health"))
         # After so many faults, health may rightly report for some minutes that an election is flapping.
         wait(lambda: self.service.shell.succeeds(check), "`tenure health` reports no problem", CHANGES_WITHIN_S)
         wait(lambda: ledger.read().refreshes > refreshes, "the schedule runs again")

@@ -57,7 +57,7 @@ def test_finding_one_of_a_million_runs() -> None:
 
 
 def test_list_that_does_not_fit_a_raft_group_at_once_is_finished(tenure_local: tenure.Coordinator) -> None:
-    """With ``-s``, this prints the figures of docs/capacity.md."""
+    """With ``-s``, this prints the figures of docs/performance.md."""
     invoices = 160_000
     night = "2027-01-01T02:00:00Z"
     billed: list[UUID] = []

@@ -78,7 +78,7 @@ def main() -> None:
         has_led.set()
 
     # The demo bills one period, which is named by the id of its only run. For invoices that stay open until they
-    # are paid, see docs/jobs/billing.md.
+    # are paid, see docs/jobs/recipes.md.
     @tenure.job(coordinator, PARENT_JOB, lease_time=LEASE_S)
     def billing(run: Run) -> None:
         bill.submit_many((f"{run.id}:{customer}", customer) for customer in range(1, given["customers"] + 1))

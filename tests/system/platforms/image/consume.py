@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""The program in the container of docs/daemon.md. It sends its host name and its token to ``daemon.py``."""
+"""The program in the container of docs/commands.md. It sends its host name and its token to ``daemon.py``."""
 
 from __future__ import annotations
 
