@@ -1,6 +1,5 @@
 /* The part of the client protocol (docs/internals/protocol.md) that the load generator needs.
- * Requests are built from templates,
- * and replies are parsed in place. */
+ * Requests are built from templates, and replies are parsed in place. */
 #ifndef LOADGEN_WIRE_H
 #define LOADGEN_WIRE_H
 

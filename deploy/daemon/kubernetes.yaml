@@ -1,6 +1,5 @@
 # Three replicas of the image that the Containerfile builds: see docs/commands.md.
-# The names are those of docs/raft-group.md,
-# so that its commands for scaling, maintenance and recovery apply.
+# The names are those of docs/raft-group.md, so that its commands for scaling, maintenance and recovery apply.
 # The replicas find each other through this Service, whose name resolves to the addresses of all pods.
 apiVersion: v1
 kind: Service
