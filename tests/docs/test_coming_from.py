@@ -16,7 +16,7 @@ from tests.docs.markdown import rows
 from tests.support import eventually
 from tests.support.nodes import NodeGroup
 
-ROWS = rows("docs/coming-from.md", "## Coming from a lock library")
+ROWS = rows("docs/coming-from.md", "## Lock libraries")
 FRAGMENTS = sorted({code for _, here in ROWS for code in re.findall(r"`([^`]+)`", here)})
 NODES = "a:7101,b:7101,c:7101"
 OPTIONS = {*inspect.signature(tenure.Coordinator.acquire).parameters, *inspect.signature(tenure.leader_only).parameters}
