@@ -34,6 +34,7 @@ FOUND = {
     "a key moves before its third slow error": ("elections", "repeated", 365113352),
     "a key leaves a broken replica whose workers restart between two slow errors": ("elections", "mixed", 182045414),
     "health stays red between a blocked event loop and the next hang": ("elections", "supervisor", 306050536),
+    "a healthy process keeps a key for which hung workers had queued": ("elections", "supervisor", 435108215),
 }
 
 
