@@ -23,8 +23,8 @@ from tests.electors.support_presence import fleet as fleet
 
 LATCH = """
 import sys, time, tenure
-from tenure.electors.reports import reporter
-reporter.LAST_WRITE_S = 10
+from tenure.electors.reports import writer
+writer.LAST_WRITE_S = 10
 coordinator = tenure.connect(sys.argv[1])
 tenure.serve(coordinator, tenure.leader(coordinator, sys.argv[2])(lambda stop: {work}))
 """
@@ -84,8 +84,8 @@ def test_the_details_say_that_the_lease_of_a_killed_leader_expired(fleet: Fleet)
 def test_failures_of_earlier_processes_are_visible(tmp_path: Path) -> None:
     program = """
 import sys, threading, tenure
-from tenure.electors.reports import reporter
-reporter.LAST_WRITE_S = 10
+from tenure.electors.reports import writer
+writer.LAST_WRITE_S = 10
 lost = threading.Event()
 def close(lease):
     latch.close()
@@ -104,8 +104,8 @@ lost.wait()
 def test_a_forked_child_is_a_participant_of_its_own(tmp_path: Path) -> None:
     program = """
 import os, sys, tenure
-from tenure.electors.reports import reporter
-reporter.LAST_WRITE_S = 10
+from tenure.electors.reports import writer
+writer.LAST_WRITE_S = 10
 coordinator = tenure.connect(sys.argv[1])
 latch = tenure.LeaderLatch(coordinator, "parent")
 latch.start()

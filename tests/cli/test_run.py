@@ -20,7 +20,8 @@ from tenure.cli.main import actions_of, make_parser
 from tenure.core.problems import NO_WORKER_S
 from tenure.core.values import Outcome
 from tenure.electors.leadership.campaign import Campaign, Preference
-from tenure.electors.reports.status import read_elections, request_step_down
+from tenure.electors.reports.status import read_elections
+from tenure.electors.reports.step_downs import request_step_down
 from tenure.health.elections import election_problems
 from tenure.runtime.errors import AuthenticationError
 from tenure.runtime.steps import without_loop

@@ -10,8 +10,8 @@ import pytest
 
 from tenure.core.backend import Write
 from tenure.electors.reports import records as reports
+from tenure.electors.reports.editing import forget_election
 from tenure.electors.reports.progress import ExpectedInterval
-from tenure.electors.reports.status import forget_election
 from tenure.runtime.errors import UsageError
 from tenure.runtime.steps import without_loop
 from tests.electors.support_presence import Fleet, elections

@@ -12,7 +12,7 @@ import pytest
 
 import tenure
 from tenure.cli.main import report_error
-from tenure.electors.reports.reporter import error_message
+from tenure.electors.reports.mishaps import error_message
 from tenure.observe.history import History, LoggingSink, MemorySink
 from tenure.runtime import logs, masking
 from tenure.runtime.masking import MASKED_MAX_CHARACTERS, error_text

@@ -16,8 +16,8 @@ from tenure import MigrationGate, Supervisor
 from tenure.cluster.platform import machine
 from tenure.core.problems import runbook_link
 from tenure.electors.leadership.leader import LeaderService
-from tenure.electors.reports import progress, records, reporter
-from tenure.electors.reports.status import request_step_down
+from tenure.electors.reports import progress, records, writer
+from tenure.electors.reports.step_downs import request_step_down
 from tenure.health import backend
 from tenure.runtime.steps import without_loop
 from tenure.strategic import RankedStrategy
@@ -241,7 +241,7 @@ def test_hostile_text_stays_text_and_a_stopped_election_can_be_forgotten(
 def test_a_migration_is_shown_until_and_after_it_is_applied(
     browser: Browser, stack: ExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(reporter, "ELECTOR_DELAY_S", 0.0)
+    monkeypatch.setattr(writer, "ELECTOR_DELAY_S", 0.0)
     coordinator = stack.enter_context(tenure.local(node_id="web-1"))
     latch(stack, coordinator, "webhooks")
     gate = MigrationGate(coordinator)

@@ -71,7 +71,8 @@ def declare(parser: Parser) -> None:
 
 def execute(args: argparse.Namespace) -> int:
     from tenure.core import arguments
-    from tenure.electors.reports.status import forget_election, read_elections
+    from tenure.electors.reports.editing import forget_election
+    from tenure.electors.reports.status import read_elections
 
     arguments.prefix(args.name)
     if args.forget is not None:

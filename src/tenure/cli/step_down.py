@@ -78,7 +78,7 @@ def declare(parser: Parser) -> None:
 
 def execute(args: argparse.Namespace) -> int:
     from tenure.core import arguments
-    from tenure.electors.reports.status import request_step_down, withdraw_step_down
+    from tenure.electors.reports.step_downs import request_step_down, withdraw_step_down
 
     arguments.name(args.name)
     with open_coordinator(args) as coordinator:
@@ -98,7 +98,7 @@ def execute(args: argparse.Namespace) -> int:
 
 
 def _wait_for_successor(coordinator: Coordinator, name: str, old: LeaderInfo, wait_s: float) -> LeaderInfo:
-    from tenure.electors.reports.status import has_begun
+    from tenure.electors.reports.step_downs import has_begun
 
     until = coordinator.monotonic() + wait_s
     while True:

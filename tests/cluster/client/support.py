@@ -11,7 +11,7 @@ from tenure._connect_raft import raft_of
 from tenure._coordinator import AsyncCoordinator, Coordinator
 from tenure.cluster.client.backend import RaftBackend
 from tenure.core.api.lease import AsyncLease
-from tenure.electors.reports.reporter import ReportWriter
+from tenure.electors.reports.writer import ReportWriter
 from tests.cluster.client.fake_cluster import FakeCluster
 from tests.simulation.virtual.host import SimEnv
 from tests.simulation.virtual.world import SimWorld

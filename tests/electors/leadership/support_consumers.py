@@ -19,7 +19,7 @@ from functools import partial
 from typing import Any, Literal
 
 import tenure
-from tenure.electors.reports.status import request_step_down
+from tenure.electors.reports.step_downs import request_step_down
 from tests.electors.leadership.support import NAME
 from tests.electors.leadership.support_simulated import Service
 from tests.simulation.elections.threads import Threads, simulated_threads

@@ -10,7 +10,7 @@ import pytest
 from tenure.core.limits import ELECTION_RECORDS
 from tenure.electors.leadership.backoff import Backoff
 from tenure.electors.leadership.failures import FailureRecord, TermMarker
-from tenure.electors.reports.status import request_step_down
+from tenure.electors.reports.step_downs import request_step_down
 from tenure.runtime.steps import without_loop
 from tenure.strategic import RankedStrategy
 from tests.electors.leadership.support import NAME, Leaders, ranked

@@ -10,7 +10,8 @@ import pytest
 
 import tenure
 from tenure.electors.leadership.calls import REFUSED_TASKS_MAX
-from tenure.electors.reports.status import read_elections, request_step_down
+from tenure.electors.reports.status import read_elections
+from tenure.electors.reports.step_downs import request_step_down
 from tests.electors.leadership.support import NAME
 from tests.electors.leadership.support_simulated import (
     STOP,

@@ -6,7 +6,7 @@ import tenure
 from tenure.core.limits import ELECTION_RECORDS
 from tenure.electors.leadership.backoff import LONGEST_S
 from tenure.electors.reports import records as reports
-from tenure.electors.reports import reporter
+from tenure.electors.reports import writer
 from tests.electors.support_presence import Fleet, elections
 
 
@@ -21,8 +21,8 @@ def check_storage_with_many_names(fleet: Fleet, names: int) -> None:
     for number in range(names):
         elector.run_if_leader(f"order-{number}", int)
         if number % 1000 == 0:
-            fleet.advance(reporter.ELECTOR_DELAY_S)
-    assert len(reporter._writer_of(process._backend).uses) <= 2 * reports.ELECTOR_NAMES_KEPT
+            fleet.advance(writer.ELECTOR_DELAY_S)
+    assert len(writer.writer_of(process._backend).uses) <= 2 * reports.ELECTOR_NAMES_KEPT
     fleet.close(process)
     found = elections(fleet.observer)
     assert len(found) == reports.ELECTOR_NAMES_KEPT

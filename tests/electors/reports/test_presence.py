@@ -18,8 +18,10 @@ import tenure
 from tenure.core.limits import RECORD_VALUE_MAX_BYTES
 from tenure.core.values import Outcome, Record
 from tenure.electors.reports import records as reports
-from tenure.electors.reports import reporter
-from tenure.electors.reports.status import ElectionRefused, forget_election, read_elections, request_step_down
+from tenure.electors.reports import reporter, step_downs, writer
+from tenure.electors.reports.editing import ElectionRefused, forget_election
+from tenure.electors.reports.status import read_elections
+from tenure.electors.reports.step_downs import request_step_down
 from tenure.runtime.errors import Unavailable, UsageError
 from tenure.runtime.steps import without_loop
 from tenure.strategic import RankedStrategy
@@ -87,7 +89,7 @@ def test_a_process_that_has_just_released_its_lease_is_a_standby_before_it_repor
     participant = reporter.ElectionReporter(process, "consumer", "leader", tenure.ElectionOptions())
     with tenure.Lock(process, "consumer") as lease:
         participant.elected(lease)
-        fleet.advance(reporter.WRITE_GAP_S)
+        fleet.advance(writer.WRITE_GAP_S)
     found = elections(fleet.observer)["consumer"]
     assert (found.standbys, found.lost_leases) == (("a",), ())
 
@@ -119,7 +121,7 @@ def test_run_if_leader_makes_two_requests_and_its_names_are_published_at_a_limit
         elector.run_if_leader(f"order-{number}", int)
     with pytest.raises(ValueError, match="'x'"):
         elector.run_if_leader("report", int, "x")
-    fleet.advance(reporter.ELECTOR_DELAY_S - 1)
+    fleet.advance(writer.ELECTOR_DELAY_S - 1)
     assert counts == {"acquire": 101, "release": 101}
     fleet.advance(3600)
     assert counts == {"acquire": 101, "release": 101, "records": 1, "write_record": 1}
@@ -238,8 +240,8 @@ def test_full_storage_affects_neither_the_latch_nor_closing(fleet: Fleet, monkey
             fleet.advance(20)
             assert latch.is_leader
             # The opening of the term and the first report are tried at once, and only the report is retried.
-            assert 0 < len(refused) <= 2 + 20 / reporter.RETRY_S
-        fleet.advance(reporter.RETRY_S)
+            assert 0 < len(refused) <= 2 + 20 / writer.RETRY_S
+        fleet.advance(writer.RETRY_S)
         assert list(elections(fleet.observer)) == ["consumer"]
 
 
@@ -247,9 +249,9 @@ def test_an_outage_delays_closing_no_longer_than_the_last_write_may_take(fleet: 
     process = fleet.process("web")
     tenure.LeaderElector(process).run_if_leader("report", int)
     fleet.observer._io.run(fleet._connectors[process].block())
-    fleet.advance(reporter.ELECTOR_DELAY_S + 1)
+    fleet.advance(writer.ELECTOR_DELAY_S + 1)
     process._close_soon(5)
-    fleet.advance(reporter.LAST_WRITE_S + 0.05)
+    fleet.advance(writer.LAST_WRITE_S + 0.05)
     assert process._backend.loop.stopped
 
 
@@ -353,7 +355,7 @@ def test_a_holder_without_a_latch_can_be_asked_to_step_down(
         holder.elected(lease)
         tenure_fake.clock.advance(2)
         await request_step_down(tenure_fake.aio, "a", backoff_s=7)
-        tenure_fake.clock.advance(reporter.STEP_DOWN_POLL_S)
+        tenure_fake.clock.advance(step_downs.STEP_DOWN_POLL_S)
         assert await asked == (lease.token, 7)
         eventually(lambda: f"election.step_down name=a token={lease.token}" in caplog.text, WITHIN_S)
         holder.ended(lease, Outcome.COMPLETED)

@@ -19,7 +19,8 @@ import pytest
 
 import tenure
 from tenure.cli.main import run as run_command
-from tenure.electors.reports.status import forget_election, read_elections
+from tenure.electors.reports.editing import forget_election
+from tenure.electors.reports.status import read_elections
 from tenure.runtime.steps import without_loop
 from tests.formats.data_sets import servers
 from tests.formats.data_sets.files import HOME, KINDS, URLS, WRITTEN, directory_of, unpack

@@ -11,7 +11,7 @@ from unittest import mock
 
 import tenure
 from tenure.electors.candidates import candidate
-from tenure.electors.reports.status import request_step_down
+from tenure.electors.reports.step_downs import request_step_down
 from tenure.health.elections import check_elections
 from tenure.runtime.errors import CoordinationError
 from tenure.runtime.thread_pool import run_in_pool

@@ -22,9 +22,9 @@ from typing import Final, NamedTuple
 
 from tenure.core.backend import Write
 from tenure.core.requests import Requests
+from tenure.electors.reports.mishaps import log_not_published
 from tenure.electors.reports.progress import EXCUSED_CALLS
 from tenure.electors.reports.records import backend_time
-from tenure.electors.reports.reporter import log_not_published
 from tenure.electors.reports.unfinished_keys import (
     UnfinishedKey,
     list_unfinished_keys,

@@ -10,7 +10,7 @@ from uuid import UUID
 
 from tenure.core import arguments
 from tenure.core.values import Record
-from tenure.electors.reports.reporter import error_message
+from tenure.electors.reports.mishaps import error_message
 from tenure.recipes.supervision.settings import SupervisorSettings
 from tenure.recipes.supervision.unserved import Unserved
 from tenure.runtime import logs
