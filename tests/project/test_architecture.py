@@ -175,7 +175,7 @@ def test_product_hashes_only_with_sha256() -> None:
 
 def test_macs_are_computed_in_one_module_and_compared_in_constant_time() -> None:
     handshake = "cluster/net/handshake.py"
-    compares_passwords = "src/tenure/web/application.py"
+    compares_passwords = "src/tenure/web/access.py"
     users = [name for name in files(*PRODUCT) for found in imports(name) if found.module == "hmac"]
     assert users == [handshake, compares_passwords]
     calls = [node for node in nodes(handshake) if isinstance(node, ast.Call)]

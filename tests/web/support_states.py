@@ -9,7 +9,8 @@ from typing import Any, NamedTuple
 from unittest import mock
 from urllib.parse import quote, urlencode
 
-from tenure.web.application import HOST_SESSION, DashboardUser, HostSession, hosted_app
+from tenure.web.access import HOST_SESSION, DashboardUser, HostSession
+from tenure.web.application import hosted_app
 
 # The fields whose text decides what a page shows. Of any other field, only its type and whether it is empty count.
 CHOICES = {"state", "status", "kind", "command", "reason", "end", "problem"}

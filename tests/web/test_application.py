@@ -265,7 +265,7 @@ def test_short_password_is_refused(role: str, tenure_local: tenure.Coordinator) 
 
 @pytest.mark.shows("O29")
 def test_large_command_is_refused(url: str) -> None:
-    from tenure.web.application import BODY_MAX_BYTES
+    from tenure.web.actions import BODY_MAX_BYTES
 
     body = b" " * (BODY_MAX_BYTES + 1)
     assert httpx.post(f"{url}/api/job", content=body, headers=ACTION_HEADERS, auth=ADMIN).status_code == 413

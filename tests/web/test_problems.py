@@ -267,7 +267,7 @@ def test_readable_gauge_does_not_rely_on_an_earlier_reading_during_an_outage(
     tenure.job(tenure_fake, NAME)(print).submit("a")
     assert "\ntenure_jobs_readable 1\n" in dashboard.get("/metrics").text
 
-    monkeypatch.setattr("tenure.web.application.TIMEOUT_S", 0.01)
+    monkeypatch.setattr("tenure.web.scrape.TIMEOUT_S", 0.01)
     monkeypatch.setattr("tenure.web.snapshots.read_status", lambda storage: asyncio.Event().wait())
     tenure_fake.clock.advance(1)
     assert "\ntenure_jobs_readable 1\n" in dashboard.get("/metrics").text, "a slow read is not an outage"

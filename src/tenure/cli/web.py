@@ -11,7 +11,8 @@ from tenure.cli.output import BackgroundWriter
 from tenure.runtime.address import Address
 from tenure.runtime.errors import UsageError
 from tenure.runtime.unexpanded import variable_text
-from tenure.web.application import app, checked_password
+from tenure.web.access import checked_password
+from tenure.web.application import app
 from tenure.web.server import serve
 
 DESCRIPTION = """

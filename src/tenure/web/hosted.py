@@ -9,7 +9,8 @@ from typing import Any, Final, NamedTuple
 
 from tenure._coordinator import Coordinator
 from tenure.runtime.errors import UsageError
-from tenure.web.application import HOST_SESSION, DashboardUser, HostSession, hosted_app
+from tenure.web.access import HOST_SESSION, DashboardUser, HostSession
+from tenure.web.application import hosted_app
 
 CHUNK_BYTES: Final = 1 << 16
 

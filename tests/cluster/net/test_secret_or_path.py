@@ -13,7 +13,7 @@ import pytest
 from tenure.cluster.net.secrets import Secrets, read_secrets
 from tenure.cluster.net.tls import Credentials
 from tenure.runtime.errors import UsageError
-from tenure.web.application import checked_password
+from tenure.web.access import checked_password
 from tests.support.certificates import HOST, Authority
 
 pytestmark = pytest.mark.shows("S9")
