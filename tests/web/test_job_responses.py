@@ -73,7 +73,7 @@ def test_scheduled_run_is_backlog_only_once_it_is_due(tenure_fake: FakeCoordinat
     assert 'state="ready"} 0\ntenure_job_runs{name="job",state="scheduled"} 1\n' in before
     assert "tenure_job_oldest_run_timestamp_seconds{" not in before
     assert 'state="ready"} 1\ntenure_job_runs{name="job",state="scheduled"} 0\n' in after
-    assert f'tenure_job_oldest_run_timestamp_seconds{{name="job"}} {due:.15g}\n' in after
+    assert f'tenure_job_oldest_run_timestamp_seconds{{name="job"}} {float(due)}\n' in after
 
 
 def test_many_similar_failures_do_not_hide_other_failures() -> None:
