@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import os
 from dataclasses import dataclass
 from datetime import datetime
-from functools import cache
 from typing import Final, Literal
 
 Area = Literal["backend", "election", "job"]
@@ -13,6 +11,8 @@ Area = Literal["backend", "election", "job"]
 # A job, leader or supervisor may be without a process for this long, for example during a deployment.
 NO_WORKER_S: Final = 120.0
 
+# .ci/prepare_release.py replaces this path with a URL.
+_RUNBOOK: Final = "docs/runbook"
 # The pages in docs/runbook/, by area and kind. monitoring/problem_alerts.yml links to the same pages.
 _RUNBOOK_PAGES: Final = {
     "backend": {
@@ -82,26 +82,5 @@ def problem(area: Area, subject: str, kind: str, since: datetime, message: str) 
 
 def runbook_link(area: str, kind: str) -> str:
     """Return the page that explains a problem: a URL in an installed release, and otherwise a path in the checkout."""
-    index = _runbook_url() or "docs/runbook.md"
     page = _RUNBOOK_PAGES[area].get(kind)
-    return index if page is None else f"{index.removesuffix('.md')}/{page}.md"
-
-
-@cache
-def _runbook_url() -> str | None:
-    """Return the URL that .ci/prepare_release.py puts into the metadata of a release.
-
-    Only metadata beside this package counts, so a checkout has none. This does not use ``importlib.metadata``, which is
-    slow to import, and imports further modules on the caller's thread.
-    """
-    label = "Project-URL: Troubleshooting, "
-    site_packages = os.path.dirname(os.path.dirname(os.path.dirname(__file__)))
-    try:
-        for name in os.listdir(site_packages):
-            if name.startswith("tenure-") and name.endswith(".dist-info"):
-                with open(os.path.join(site_packages, name, "METADATA"), encoding="utf-8") as metadata:
-                    return next((line.removeprefix(label).strip() for line in metadata if line.startswith(label)), None)
-    except OSError:
-        # For example, the package is in a ZIP file.
-        pass
-    return None
+    return f"{_RUNBOOK}.md" if page is None else f"{_RUNBOOK}/{page}.md"
