@@ -13,7 +13,7 @@ from tenure.core import arguments
 from tenure.runtime.errors import UsageError
 from tenure.runtime.forks import delaying_forks
 from tenure.runtime.unexpanded import literal_path
-from tenure.stores.providers._urls import COMMON_PARAMETERS
+from tenure.stores.providers._urls import COMMON_PARAMETERS, Url, split
 from tenure.stores.store import MAX_CONNECTIONS, Store
 
 ENTRY_POINTS: Final = "tenure.stores"
@@ -80,7 +80,7 @@ class Target:
     @property
     def address(self) -> str:
         """``shown`` with the namespace and the parameters that select a server."""
-        given = sorted(each for each in self.url.partition("?")[2].split("&") if each.partition("=")[0] in _SELECTORS)
+        given = sorted(each for each in split(self.url).parameters if each.partition("=")[0] in _SELECTORS)
         return f"{self.shown}?{'&'.join([*given, f'namespace={self.namespace}'])}"
 
     @delaying_forks()
@@ -157,9 +157,9 @@ def anchored(target: Any, directory: str = "") -> Any:
 
 def find(url: str, namespace: str | None = None) -> Target:
     """Parse a store URL, or raise ``UsageError`` if it is invalid."""
-    base, _, query = _with_encoded_password(anchored(url).strip()).partition("?")
-    scheme = base.partition(":")[0].lower()
-    tenure_params, adapter_params = _split_parameters(base, query)
+    found = split(_with_encoded_password(anchored(url).strip()))
+    base, scheme = found.base, found.scheme
+    tenure_params, adapter_params = _split_parameters(found)
     if namespace is not None and tenure_params.get("namespace", namespace) != namespace:
         raise UsageError(
             "the namespace in the URL differs from the namespace= argument or the NAMESPACE setting",
@@ -178,7 +178,7 @@ def find(url: str, namespace: str | None = None) -> Target:
         )
     rest = scheme + base[len(scheme) :] + ("?" + "&".join(adapter_params) if adapter_params else "")
     # An "@" in the query string suggests a password that is not percent-encoded, so only the scheme is safe to show.
-    shown = f"{scheme}:" if "@" in query else f"{scheme}://{base.rpartition('@')[2]}" if "@" in base else base
+    shown = f"{scheme}:" if "@" in found.query else f"{scheme}://{base.rpartition('@')[2]}" if "@" in base else base
     grace_s = _grace_s(tenure_params.get("grace"))
     limit = _max_connections(tenure_params.get("max_connections"))
     return Target(
@@ -186,17 +186,17 @@ def find(url: str, namespace: str | None = None) -> Target:
     )
 
 
-def _split_parameters(base: str, query: str) -> tuple[dict[str, str], list[str]]:
+def _split_parameters(url: Url) -> tuple[dict[str, str], list[str]]:
     """Return tenure's own parameters by name, and those for the adapter as they were written."""
     tenure_params: dict[str, str] = {}
     adapter_params = []
-    for parameter in filter(None, query.split("&")):
+    for parameter in url.parameters:
         name, _, value = parameter.partition("=")
         if name not in COMMON_PARAMETERS:
             adapter_params.append(parameter)
         elif tenure_params.setdefault(name, unquote(value)) != unquote(value):
             raise UsageError(f"the URL sets {name} more than once", "remove one of the values")
-    for part in (base, *adapter_params):
+    for part in (url.base, *adapter_params):
         if misplaced := _MISPLACED_PARAMETER.search(part):
             raise UsageError(
                 f"the URL parameter {misplaced[1]} follows the wrong separator",

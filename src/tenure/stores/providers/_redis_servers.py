@@ -12,6 +12,7 @@ from urllib.parse import parse_qs, urlsplit
 from tenure.runtime.errors import AuthenticationError, Unavailable, UsageError
 from tenure.runtime.extras import extra
 from tenure.stores.connections import timeout_per_host
+from tenure.stores.providers._urls import split
 
 with extra("redis"):
     import redis
@@ -96,8 +97,8 @@ class RedisServers:
     """
 
     def __init__(self, url: str) -> None:
-        parts = urlsplit(url)
-        credentials, at, hosts = parts.netloc.rpartition("@")
+        # Like redis-py, ignore a fragment.
+        parts = split(url.partition("#")[0])
         scheme, _, variant = parts.scheme.replace("valkey", "redis").partition("+")
         self.service = ""
         database = parts.path.strip("/")
@@ -110,11 +111,11 @@ class RedisServers:
             )
         self._seeds: list[Address] = [
             (each.hostname or "localhost", each.port or (SENTINEL_PORT if variant else PORT))
-            for each in (urlsplit(f"//{host}") for host in hosts.split(","))
+            for each in (urlsplit(f"//{host}") for host in parts.hosts.split(","))
         ]
         self._given = tuple(self._seeds)
         self.may_be_volatile = _accepts_memory(parts.query)
-        single = f"{scheme}://{credentials}{at}host/{database}?{parts.query}"
+        single = f"{scheme}://{parts.credentials}@host/{database}?{parts.query}"
         given = redis.connection.parse_url(single)  # type: ignore[no-untyped-call]  # redis-py does not annotate it
         given = {name: value for name, value in given.items() if name not in (*_IGNORED, "durability")}
         self._options: dict[str, Any] = {"socket_keepalive": True, **given, "protocol": 2, "decode_responses": False}

@@ -11,6 +11,38 @@ from tenure.runtime.errors import UsageError
 COMMON_PARAMETERS: Final = ("namespace", "grace", "clocks", "max_connections")
 
 
+class Url(NamedTuple):
+    """The components of ``scheme://credentials@hosts/path?query`` as they were written. ``base`` precedes the query."""
+
+    base: str
+    scheme: str
+    credentials: str
+    hosts: str
+    path: str
+    query: str
+
+    def __repr__(self) -> str:
+        return "Url(…)"
+
+    @property
+    def parameters(self) -> list[str]:
+        """The query's ``name=value`` pairs, still encoded."""
+        return list(filter(None, self.query.split("&")))
+
+
+def split(url: str) -> Url:
+    """Split any store's URL.
+
+    ``urlsplit`` cannot do this. It refuses a list of hosts with an IPv6 address after the first, and does not take a
+    scheme such as ``postgresql+psycopg_async`` for one.
+    """
+    base, _, query = url.partition("?")
+    scheme, _, rest = base.partition(":")
+    authority, _, path = rest.removeprefix("//").partition("/")
+    credentials, _, hosts = authority.rpartition("@")
+    return Url(base, scheme.lower(), credentials, hosts, path, query)
+
+
 class Parts(NamedTuple):
     """The components of ``scheme+variant://user:password@hosts/path?options``.
 
@@ -39,13 +71,10 @@ class Parts(NamedTuple):
 
 def parts(url: str, *known: str) -> Parts:
     """Split a URL that may list several hosts. Raise ``UsageError`` if it has a parameter that is not in ``known``."""
-    base, _, query = url.partition("?")
-    scheme, _, rest = base.partition(":")
-    authority, _, path = rest.removeprefix("//").partition("/")
-    credentials, _, hosts = authority.rpartition("@")
-    user, _, password = credentials.partition(":")
-    if unknown := [name for name, _ in parse_qsl(query, keep_blank_values=True) if name not in known]:
+    found = split(url)
+    user, _, password = found.credentials.partition(":")
+    if unknown := [name for name, _ in parse_qsl(found.query, keep_blank_values=True) if name not in known]:
         accepted = ", ".join((*known, *COMMON_PARAMETERS))
         raise UsageError(f"unknown URL parameter {unknown[0]}", f"this store accepts {accepted}")
-    options = dict(parse_qsl(query))
-    return Parts(scheme.partition("+")[2], unquote(user), unquote(password), hosts, unquote(path).strip("/"), options)
+    path, options = unquote(found.path).strip("/"), dict(parse_qsl(found.query))
+    return Parts(found.scheme.partition("+")[2], unquote(user), unquote(password), found.hosts, path, options)

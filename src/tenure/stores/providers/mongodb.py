@@ -13,7 +13,7 @@ from typing import Any, Final
 from tenure.core.promises import Promises
 from tenure.runtime.errors import AuthenticationError, Unavailable, UsageError
 from tenure.runtime.extras import extra
-from tenure.stores.providers._urls import COMMON_PARAMETERS
+from tenure.stores.providers._urls import COMMON_PARAMETERS, split
 from tenure.stores.store import Document, Seen, Store
 
 with extra("mongodb"):
@@ -47,7 +47,7 @@ class MongodbStore(Store):
     def __init__(self, url: str, namespace: str) -> None:
         super().__init__(url, namespace)
         # The client would only warn of an invalid parameter, and then ignore it.
-        for parameter in filter(_must_be_valid, url.partition("?")[2].split("&")):
+        for parameter in filter(_must_be_valid, split(url).parameters):
             try:
                 split_options(parameter, warn=False)
             except (ConfigurationError, ValueError, OSError) as error:

@@ -17,6 +17,7 @@ from urllib.parse import quote, unquote
 from tenure.runtime.errors import AuthenticationError, Unavailable, UsageError
 from tenure.runtime.extras import extra
 from tenure.runtime.threads import DaemonThread
+from tenure.stores.providers._urls import split
 
 with extra("postgresql"):
     import psycopg
@@ -53,10 +54,10 @@ class Cancelled(TimeoutError):
 
 def parse_url(url: str) -> dict[str, Any]:
     """Convert a URL written for psql, SQLAlchemy or another driver to libpq connection options."""
-    base, mark, query = url.partition(":")[2].replace(" ", "%20").partition("?")
+    found = split(url.replace(" ", "%20"))
     parameters = []
     hosts = []
-    for parameter in query.split("&"):
+    for parameter in found.parameters:
         if parameter.startswith("host="):
             hosts.append(unquote(parameter.removeprefix("host=")))
         elif parameter.startswith("options=") and "%20" not in parameter:
@@ -65,8 +66,9 @@ def parse_url(url: str) -> dict[str, Any]:
         elif not _IGNORED_PARAMETERS.match(parameter):
             # asyncpg uses ``ssl`` instead of ``sslmode``. libpq already understands ``ssl=true``.
             parameters.append(re.sub("^ssl=(?!true$)", "sslmode=", parameter))
+    query = "&".join([*parameters, *_host_parameters(hosts)])
     try:
-        return conninfo_to_dict(f"postgresql:{base}{mark}{'&'.join([*parameters, *_host_parameters(hosts)])}")
+        return conninfo_to_dict(f"postgresql{found.base[len(found.scheme) :]}?{query}")
     except psycopg.Error as error:
         raise UsageError(
             f"cannot parse the PostgreSQL URL: {str(error).strip()}", "use a connection URI that psql accepts"
