@@ -14,6 +14,7 @@ import tenure
 import tenure.aio
 from tenure.cli.main import run
 from tenure.integrations._environment import connect_as_configured, run_command
+from tenure.runtime.masking import mask_urls
 from tenure.stores import lookup
 from tests.stores.support_servers import Redis
 from tests.support.required import library
@@ -144,7 +145,7 @@ def test_command_line_does_not_show_a_misplaced_password(line: str, capfd: pytes
 @pytest.mark.parametrize("store", ["mysql://host", "mysql://host:3306/shop"])
 def test_store_error_is_not_masked_as_password(store: str) -> None:
     message = f"{store}: CREATE command denied to user 'app'@'localhost'; the key is missing, so set a=b"
-    assert lookup.mask_urls(message) == message
+    assert mask_urls(message) == message
 
 
 def test_reprs_and_reports_do_not_show_the_password(server: Redis, capfd: pytest.CaptureFixture[str]) -> None:

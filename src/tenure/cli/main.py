@@ -22,7 +22,7 @@ from tenure.cli.output import background_stderr, configure_logging
 from tenure.errors import with_hint
 from tenure.runtime import logs
 from tenure.runtime.errors import CoordinationError, Indeterminate, Unavailable, UsageError
-from tenure.runtime.masking import error_text
+from tenure.runtime.masking import error_text, mask_urls
 
 EXIT_FAILURE = 1
 EXIT_USAGE = 2
@@ -122,8 +122,6 @@ def _run(argv: list[str], prog: str, environ: Variables) -> int:
     try:
         return _dispatch(argv, prog, environ)
     except UsageError as error:
-        from tenure.stores.lookup import mask_urls
-
         # Mask passwords, because the message may quote a URL that was passed in the wrong place.
         return report_error(UsageError(mask_urls(error.detail), error.hint), EXIT_USAGE)
     except (Unavailable, Indeterminate) as error:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from typing import Final
+from urllib.parse import unquote, unquote_plus
 
 ERROR_MAX_CHARACTERS: Final = 300
 # Even a log shows no more of one error. A search holds the GIL, so that of a huge text would let every lease expire.
@@ -44,6 +45,16 @@ _HEADER: Final = re.compile(
     re.IGNORECASE | re.MULTILINE | re.VERBOSE,
 )
 
+# A secret that is not percent-encoded may contain "&", so the match extends over any following parts without "=".
+_SECRET_PARAMETER: Final = re.compile(
+    r"([?&;][^=&;\s]*(?:pass|pwd|secret|token|key)[^=&;\s]*=)([^&]+(?:&[^&=]+(?=&|$))*)", re.IGNORECASE
+)
+_BEFORE_PASSWORD: Final = r"([a-zA-Z0-9+_]+:/{1,2}[^:/]*:)"
+URL_PASSWORD: Final = re.compile(_BEFORE_PASSWORD + "(.*)(?=@)", re.DOTALL)
+# An error message may quote a URL that was truncated before its "@". The lookahead excludes text such as
+# "redis://host:6379: reason", which contains no password.
+_QUOTED_PASSWORD: Final = re.compile(_BEFORE_PASSWORD + r"""(?! |[^\s@]*: ).*(?=@|['"]…)""", re.DOTALL)
+
 
 def error_text(text: str, limit: int | None = ERROR_MAX_CHARACTERS) -> str:
     """Mask the passwords in URLs, headers and parameters such as ``password=``, and keep ``limit`` characters."""
@@ -81,6 +92,30 @@ def _without_password(found: re.Match[str]) -> str:
     # Whoever raised the error may have truncated it in the middle of a password.
     is_cut = found.end() == len(found.string) and not _PORT.match(rest)
     return f"{start}***" if is_cut else start + rest
+
+
+def mask_urls(text: str) -> str:
+    """Mask the passwords of all URLs in ``text``. Use this for messages that quote user input.
+
+    A typed password may contain any character, so this masks far more than ``error_text`` could without garbling the
+    errors of users' code.
+    """
+    return _SECRET_PARAMETER.sub(r"\1***", _QUOTED_PASSWORD.sub(r"\1***", text))
+
+
+def without_secrets_of(url: str, text: str) -> str:
+    """Mask the secrets of ``url`` wherever ``text`` has them, as the error of a store's client library may."""
+    password = found[2] if (found := URL_PASSWORD.match(url)) else ""
+    secrets = {password, *(value for _, value in _SECRET_PARAMETER.findall(url))}
+    # A client library may split a secret at delimiters, and then quote part of it as a parameter or as a lower-case
+    # host name, so redact the parts too.
+    pieces = {piece for secret in secrets for piece in re.split("[@/?#:&=,]", secret) if len(piece) > 2} - secrets
+    secrets |= {*pieces, *map(str.lower, pieces)}
+    secrets |= {*map(unquote, secrets), *map(unquote_plus, secrets)}
+    secrets |= {repr(secret)[1:-1] for secret in secrets}
+    for secret in sorted(secrets - {""}, key=len, reverse=True):
+        text = text.replace(secret, "***")
+    return text
 
 
 def describe(error: BaseException) -> str:

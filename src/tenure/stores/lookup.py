@@ -1,4 +1,4 @@
-"""Parses store URLs: selects the adapter, extracts tenure's own parameters, and redacts secrets."""
+"""Parses store URLs: selects the adapter, and extracts tenure's own parameters."""
 
 from __future__ import annotations
 
@@ -7,11 +7,12 @@ import os
 import re
 from dataclasses import dataclass, field
 from typing import Any, Final
-from urllib.parse import quote, unquote, unquote_plus
+from urllib.parse import quote, unquote
 
 from tenure.core import arguments
 from tenure.runtime.errors import UsageError
 from tenure.runtime.forks import delaying_forks
+from tenure.runtime.masking import URL_PASSWORD, mask_urls, without_secrets_of
 from tenure.runtime.unexpanded import literal_path
 from tenure.stores.providers._urls import COMMON_PARAMETERS, Url, split
 from tenure.stores.store import MAX_CONNECTIONS, Store
@@ -39,15 +40,6 @@ PROVIDERS: Final = {
 # The colon must be followed by a slash, a question mark or the end of the string, because ``redis:7101`` is the
 # ``host:port`` address of a Raft node.
 _URL: Final = re.compile(r"(?!unix:)([a-z][a-z0-9]*)(\+[a-z0-9_]+)?:(?=[/?]|$)", re.IGNORECASE)
-# A secret that is not percent-encoded may contain "&", so the match extends over any following parts without "=".
-_SECRET_PARAMETER: Final = re.compile(
-    r"([?&;][^=&;\s]*(?:pass|pwd|secret|token|key)[^=&;\s]*=)([^&]+(?:&[^&=]+(?=&|$))*)", re.IGNORECASE
-)
-_BEFORE_PASSWORD: Final = r"([a-zA-Z0-9+_]+:/{1,2}[^:/]*:)"
-_PASSWORD: Final = re.compile(_BEFORE_PASSWORD + "(.*)(?=@)", re.DOTALL)
-# An error message may quote a URL that was truncated before its "@". The lookahead excludes text such as
-# "redis://host:6379: reason", which contains no password.
-_QUOTED_PASSWORD: Final = re.compile(_BEFORE_PASSWORD + r"""(?! |[^\s@]*: ).*(?=@|['"]…)""", re.DOTALL)
 _HOST: Final = r"(?:\[[^]]*\]|[^:,/?#@]*)(?::\d*)?"
 _AT_ONLY_IN_PARAMETERS: Final = re.compile(rf"[^/]*//(?:[^/?#]*@)?{_HOST}(?:,{_HOST})*(?:/[^?@]*)?\?[^@=]*=")
 _MISPLACED_PARAMETER: Final = re.compile(f"[?&;#]({'|'.join(COMMON_PARAMETERS)})=")
@@ -98,22 +90,7 @@ class Target:
 
     def redact(self, text: str) -> str:
         """Return ``text`` with the URL's secrets replaced by ``***``."""
-        password = found[2] if (found := _PASSWORD.match(self.url)) else ""
-        secrets = {password, *(value for _, value in _SECRET_PARAMETER.findall(self.url))}
-        # A client library may split a secret at delimiters, and then quote part of it as a parameter or as a lower-case
-        # host name, so redact the parts too.
-        pieces = {piece for secret in secrets for piece in re.split("[@/?#:&=,]", secret) if len(piece) > 2} - secrets
-        secrets |= {*pieces, *map(str.lower, pieces)}
-        secrets |= {*map(unquote, secrets), *map(unquote_plus, secrets)}
-        secrets |= {repr(secret)[1:-1] for secret in secrets}
-        for secret in sorted(secrets - {""}, key=len, reverse=True):
-            text = text.replace(secret, "***")
-        return text
-
-
-def mask_urls(text: str) -> str:
-    """Mask the passwords of all URLs in ``text``. Use this for messages that quote user input."""
-    return _SECRET_PARAMETER.sub(r"\1***", _QUOTED_PASSWORD.sub(r"\1***", text))
+        return without_secrets_of(self.url, text)
 
 
 def unwrap(target: Any) -> Any:
@@ -212,10 +189,10 @@ def _with_encoded_password(url: str) -> str:
     """
     scheme, slashes, rest = url.partition("//")
     authority = scheme + slashes + re.split("[/?#]", rest)[0]
-    password = _PASSWORD.match(url)
+    password = URL_PASSWORD.match(url)
     if password and password.end() > len(authority) and not _AT_ONLY_IN_PARAMETERS.match(url):
         raise UsageError("cannot parse the store URL", _ENCODE)
-    if not (password := _PASSWORD.match(authority)):
+    if not (password := URL_PASSWORD.match(authority)):
         return url
     encoded = quote(re.sub("%(?![0-9a-fA-F]{2})", "%25", password[2]), safe="%+", errors="surrogateescape")
     return password[1] + encoded + url[password.end() :]
