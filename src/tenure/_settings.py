@@ -30,6 +30,7 @@ Variables: TypeAlias = Mapping[str, str]
 PREFIX: Final = "TENURE_"
 # An unknown name counts as a misspelling if ``difflib`` finds it at least this similar to a setting.
 _SIMILARITY: Final = 0.7
+_UNITS_S: Final = {"": 1, "ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86_400}
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,13 +101,16 @@ class Option:
 
 
 def seconds(least: float = 0.0, most: float = math.inf) -> Callable[[str], float]:
-    """Return a parser for a number of seconds between ``least`` and ``most``."""
+    """Return a parser for a duration between ``least`` and ``most`` seconds. A number without a unit is in seconds."""
 
     def read(text: str) -> float:
+        number = text.rstrip().rstrip("smhd")
         try:
-            value = float(text)
-        except ValueError:
-            raise ValueError("it must be a number of seconds, such as 0.5 or 30") from None
+            value = float(number) * _UNITS_S[text.removeprefix(number).rstrip()]
+        except (ValueError, KeyError):
+            raise ValueError(
+                "it must be a number of seconds, or a duration such as 500ms, 30s, 15m, 12h or 3d"
+            ) from None
         if not math.isfinite(value):
             raise ValueError("it must be a finite number of seconds")
         if not least <= value <= most:
@@ -204,7 +208,9 @@ NODE_ID = Option(
     literal_name,
     metavar="NAME",
 )
-TIMEOUT = Option("--timeout", "seconds to wait for a response from the backend", seconds(0.05, 3600), 5.0, metavar="S")
+TIMEOUT = Option(
+    "--timeout", "seconds to wait for a response from the backend", seconds(0.05, 3600), 5.0, metavar="DURATION"
+)
 
 
 def log_level(default: str) -> Option:
@@ -230,7 +236,9 @@ NODE: tuple[Option, ...] = (
     ),
     DISCOVER,
     Option("--voters", "number of voters in a new group with --discover", int, 3, choices=("3", "5", "7")),
-    Option("--replace-after", "seconds until a spare replaces a silent voter", seconds(1, 86_400), 30.0, metavar="S"),
+    Option(
+        "--replace-after", "seconds until a spare replaces a silent voter", seconds(1, 86_400), 30.0, metavar="DURATION"
+    ),
     Option(
         "--zone", "failure domain, over which new voters are spread (default: this host)", literal_name, metavar="NAME"
     ),
@@ -240,7 +248,7 @@ NODE: tuple[Option, ...] = (
         "seconds to wait at exit while the group needs this node",
         seconds(0, 86_400),
         DRAIN_TIMEOUT_S,
-        metavar="S",
+        metavar="DURATION",
     ),
     Option("--single", "run a single-node Raft group, which has no failover"),
     Option(
@@ -266,7 +274,7 @@ NODE: tuple[Option, ...] = (
         "seconds without a Raft leader before this node starts an election; randomized up to twice this value",
         seconds(ELECTION_TIMEOUT_MIN_S, ELECTION_TIMEOUT_MAX_S),
         ELECTION_TIMEOUT_S,
-        metavar="S",
+        metavar="DURATION",
     ),
     Option(
         "--metrics",

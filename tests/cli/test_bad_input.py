@@ -65,7 +65,7 @@ USAGE_ERRORS: list[tuple[list[str], str]] = [
     (["lock", "x", *UNREACHABLE, "--lease-time", "-5", "--", "true"], "seconds"),
     (["lock", "x", *UNREACHABLE, "--lease-time", "nan", "--", "true"], "finite"),
     (["lock", "x", *UNREACHABLE, "--lease-time", "1e12", "--", "true"], "604800"),
-    (["lock", "x", *UNREACHABLE, "--lease-time", "1h", "--", "true"], "number of seconds"),
+    (["lock", "x", *UNREACHABLE, "--lease-time", "1h30m", "--", "true"], "number of seconds"),
     (["lock", "x", *UNREACHABLE, "--wait", "inf", "--", "true"], "finite"),
     (["lock", "x", *UNREACHABLE, "--max-leaders", "0", "--", "true"], "between 1 and"),
     (["lock", "x", *UNREACHABLE, "--max-leaders", "two", "--", "true"], "must be an integer"),

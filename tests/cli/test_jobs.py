@@ -266,7 +266,7 @@ def test_run_is_submitted_for_later_and_started_early(tenure_coordinator: tenure
     job = tenure.job(tenure_coordinator, "cli-later")(lambda run, *args: got.append(args))
     job.run("first")
     assert "is not valid JSON" in jobs("submit cli-later a ada", 2)
-    assert "must be a duration" in jobs("submit cli-later a --delay soon", 2)
+    assert "or a duration such as" in jobs("submit cli-later a --delay soon", 2)
     assert "a was submitted; it is scheduled for 20" in jobs('submit cli-later a 17 "ada" --delay 3d')
     assert jobs("submit cli-later a --json")["submitted"] is False
     assert [run["id"] for run in jobs("list cli-later --state scheduled --json")["runs"]] == ["a"]

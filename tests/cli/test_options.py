@@ -61,6 +61,14 @@ def test_revoke_force_ignores_generic_tenure_force_variable(variable: str, force
     assert found.force is forced
 
 
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [("90", 90), ("1e2", 100), ("1.5s", 1.5), ("50ms", 0.05), ("15m", 900), (" 12 h ", 43_200), ("3d", 259_200)],
+)
+def test_duration_may_have_a_unit(text: str, expected: float) -> None:
+    assert seconds(0.05)(text) == expected
+
+
 def test_invalid_value_error_names_its_source() -> None:
     with pytest.raises(UsageError, match=r"TENURE_LEASE_TIME 'soon': it must be a number of seconds"):
         parse((LEASE,), [], {"TENURE_LEASE_TIME": "soon"})
@@ -82,7 +90,9 @@ def test_abbreviated_options_are_rejected() -> None:
         parse((LEASE,), ["--lease", "2"])
 
 
-@pytest.mark.parametrize("text", ["nan", "inf", "-inf", "1e999", "1m", "", "0x10"])
+@pytest.mark.parametrize(
+    "text", ["nan", "inf", "-inf", "1e999", "1e308d", "", "0x10", "m", "5M", "5min", "1h30m", "5sm", "-1s"]
+)
 def test_invalid_duration_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="it must be"):
         seconds()(text)

@@ -200,7 +200,7 @@ def test_command_that_ignores_its_stop_signal_is_killed_with_advice(reader: Read
         ("--stop-signal INTERRUPT", {}, "must be the name of a signal"),
         ("--stop-signal KILL", {}, "pass --grace 0"),
         ("--health-cmd ''", {}, "must not be empty"),
-        ("--health-cmd true --health-interval 30s", {}, "must be a number of seconds"),
+        ("--health-cmd true --health-interval 30sec", {}, "must be a number of seconds"),
         ("--health-cmd true --health-interval 0.009", {}, "between 0.01 and 86400"),
         ("--health-cmd true --health-timeout 86401", {}, "between 0.01 and 86400"),
         ("--health-cmd true --health-retries 0", {}, "between 1 and 1000"),

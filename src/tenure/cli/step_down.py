@@ -60,7 +60,7 @@ def declare(parser: Parser) -> None:
                 "seconds for which the leader's replica stays out of the election, unless nobody else is left",
                 seconds(0, STEP_DOWN_MAX_S),
                 0.0,
-                metavar="S",
+                metavar="DURATION",
                 named="TENURE_STEP_DOWN_FOR",
             ),
             Option(
@@ -68,7 +68,7 @@ def declare(parser: Parser) -> None:
                 "seconds to wait for the new leader",
                 seconds(1, 24 * 3600),
                 WAIT_S,
-                metavar="S",
+                metavar="DURATION",
                 named="TENURE_STEP_DOWN_WAIT",
             ),
             JSON,

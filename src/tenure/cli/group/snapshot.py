@@ -46,7 +46,7 @@ GROUP: tuple[Option, ...] = (
         "the longest lease time that may still be in use, in seconds (default: the longest ever used)",
         seconds(0.0, 604800.0),
         0.0,
-        metavar="S",
+        metavar="DURATION",
     ),
     LOG_FORMAT,
     log_level("error"),

@@ -48,13 +48,13 @@ HEALTH_CMD: Final = Option(
     is_for_shell=True,
 )
 _TUNING: Final = (
-    Option("--health-interval", "seconds before each check", seconds(SHORTEST_S, LONGEST_S), 10.0, metavar="S"),
+    Option("--health-interval", "seconds before each check", seconds(SHORTEST_S, LONGEST_S), 10.0, metavar="DURATION"),
     Option(
         "--health-timeout",
         "seconds after which a check is killed, and has failed",
         seconds(SHORTEST_S, LONGEST_S),
         10.0,
-        metavar="S",
+        metavar="DURATION",
     ),
     Option(
         "--health-retries", "number of failed checks in a row that stop COMMAND", count(1, RETRIES_MAX), 3, metavar="N"
@@ -64,7 +64,7 @@ _TUNING: Final = (
         "seconds after COMMAND starts in which failed checks do not count, unless one has passed",
         seconds(0, LONGEST_S),
         60.0,
-        metavar="S",
+        metavar="DURATION",
     ),
 )
 HEALTH_OPTIONS: Final = (HEALTH_CMD, *_TUNING)

@@ -89,14 +89,18 @@ OPTIONS = (
         default=None,
     ),
     Option(
-        "--wait", "seconds to wait for the lease; 0 means a single attempt", seconds(0, WAIT_MAX_S), 0.0, metavar="S"
+        "--wait",
+        "seconds to wait for the lease; 0 means a single attempt",
+        seconds(0, WAIT_MAX_S),
+        0.0,
+        metavar="DURATION",
     ),
     Option(
         "--min-lease-time",
         "keep the lease for at least this many seconds, even if COMMAND exits earlier",
         seconds(0, LEASE_MAX_MS / 1000),
         0.0,
-        metavar="S",
+        metavar="DURATION",
     ),
     Option("--cron", "run COMMAND only if no other process has asked for NAME in this minute"),
     *ELECTION,

@@ -23,10 +23,10 @@ LEASE_TIME = Option(
     "seconds until the lease expires if this machine dies",
     seconds(LEASE_MIN_MS / 1000, LEASE_MAX_MS / 1000),
     60.0,
-    metavar="S",
+    metavar="DURATION",
 )
 GRACE = Option(
-    "--grace", "seconds between SIGTERM and SIGKILL when stopping COMMAND", seconds(0, 3600), 10.0, metavar="S"
+    "--grace", "seconds between SIGTERM and SIGKILL when stopping COMMAND", seconds(0, 3600), 10.0, metavar="DURATION"
 )
 KEEP_DAEMONS = Option(
     "--keep-daemons",
@@ -63,7 +63,7 @@ ELECTION = (
         "--preempt-after",
         "step down when a better process has been waiting for this many seconds",
         seconds(0, LEASE_MAX_MS / 1000),
-        metavar="S",
+        metavar="DURATION",
     ),
     Option("--worker-version", "version of COMMAND, shown by the 'leases' command", str, None, metavar="TEXT"),
 )
