@@ -11,7 +11,9 @@ from collections.abc import Callable, Coroutine, Generator, Iterable
 from typing import TYPE_CHECKING, Any, ParamSpec, cast
 
 from tenure._coordinator import AsyncCoordinator, Coordinator
-from tenure._settings import SETTINGS, connect_arguments, is_raft_target
+from tenure._settings.arguments import connect_arguments
+from tenure._settings.names import SETTINGS
+from tenure._settings.parsers import is_raft_target
 from tenure.core import arguments
 from tenure.core.backend import TIMEOUT_S
 from tenure.runtime import logs

@@ -12,7 +12,10 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
-from tenure._settings import CONNECT, TLS, Option, client_target, in_namespace, tls_of
+from tenure._settings.arguments import tls_of
+from tenure._settings.names import CONNECT, TLS
+from tenure._settings.option import Option
+from tenure._settings.selection import client_target, in_namespace
 from tenure.runtime.errors import UsageError
 
 if TYPE_CHECKING:

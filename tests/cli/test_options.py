@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from tenure._options import Parser
-from tenure._settings import Option, addresses, count, read_secrets, seconds
+from tenure._settings.option import Option
+from tenure._settings.parsers import addresses, count, read_secrets, seconds
 from tenure.cli import revoke
 from tenure.cluster.net.secrets import SECRETS_FILE_MAX_BYTES
 from tenure.runtime.errors import UsageError

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import tenure
-from tenure._settings import SETTINGS
+from tenure._settings.names import SETTINGS
 from tenure.cli import main
 from tenure.cli.guarded.health_check import HEALTH_CMD
 from tenure.cluster.net.secrets import ROLES, parse_secrets

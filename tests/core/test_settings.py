@@ -16,7 +16,7 @@ from unittest import mock
 import pytest
 
 import tenure
-from tenure._settings import SETTINGS, log_misspellings
+from tenure._settings.names import SETTINGS, log_misspellings
 from tenure.cli.main import COMMANDS, actions_of, make_parser
 from tenure.cluster import Tls
 from tenure.integrations._environment import connect_as_configured

@@ -11,7 +11,7 @@ import pytest
 
 import tenure
 from tenure._options import Parser
-from tenure._settings import CLIENT
+from tenure._settings.names import CLIENT
 from tenure.cluster.client.link import leader_link
 from tenure.cluster.replica import shared_node
 from tenure.integrations._environment import check, connect_as_configured, embeds_node

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import pytest
 
 import tenure
-from tenure._settings import is_raft_target
+from tenure._settings.parsers import is_raft_target
 from tenure.cli.main import run
 from tenure.errors import ProtocolError
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from tenure._options import Parser
-from tenure._settings import CLIENT, JSON
+from tenure._settings.names import CLIENT, JSON
 from tenure.cli import health
 from tenure.cli.findings import CLOCK_SKEW_MAX_S, Finding
 from tenure.cli.output import emit, emit_json, printable

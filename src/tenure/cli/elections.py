@@ -8,7 +8,8 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Final
 
 from tenure._options import Parser, open_coordinator
-from tenure._settings import CLIENT, JSON, Option
+from tenure._settings.names import CLIENT, JSON
+from tenure._settings.option import Option
 from tenure.cli.main import EXIT_FAILURE, report_problem
 from tenure.cli.output import emit, emit_json, moment, printable, table
 from tenure.core.plain import plain

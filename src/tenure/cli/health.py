@@ -7,7 +7,7 @@ import contextlib
 import math
 
 from tenure._options import Parser, open_coordinator
-from tenure._settings import CLIENT, JSON
+from tenure._settings.names import CLIENT, JSON
 from tenure.cli.output import emit, emit_json, moment, printable
 from tenure.core.plain import plain
 from tenure.core.problems import Problem, runbook_link

@@ -5,7 +5,8 @@ from __future__ import annotations
 import argparse
 
 from tenure._options import Parser
-from tenure._settings import CONNECT, LOG_FORMAT, TIMEOUT, Option, log_level
+from tenure._settings.names import CONNECT, LOG_FORMAT, TIMEOUT, log_level
+from tenure._settings.option import Option
 from tenure.cli.output import emit
 from tenure.runtime.errors import UsageError
 

@@ -7,7 +7,9 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from tenure._options import Parser, open_coordinator
-from tenure._settings import CLIENT, JSON, Option, count
+from tenure._settings.names import CLIENT, JSON
+from tenure._settings.option import Option
+from tenure._settings.parsers import count
 from tenure.cli.output import duration, emit, emit_json, moment, printable, table
 from tenure.core.plain import plain
 from tenure.runtime.errors import UsageError

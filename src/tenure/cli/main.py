@@ -16,7 +16,8 @@ from collections.abc import Sequence
 from typing import Any
 
 from tenure._options import Parser
-from tenure._settings import Variables, log_misspellings
+from tenure._settings.names import log_misspellings
+from tenure._settings.option import Variables
 from tenure.cli.action import Action
 from tenure.cli.output import background_stderr, configure_logging
 from tenure.errors import with_hint

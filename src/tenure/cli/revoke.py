@@ -5,7 +5,9 @@ from __future__ import annotations
 import argparse
 
 from tenure._options import Parser, open_coordinator
-from tenure._settings import CLIENT, JSON, Option, count
+from tenure._settings.names import CLIENT, JSON
+from tenure._settings.option import Option
+from tenure._settings.parsers import count
 from tenure.cli.output import emit, emit_json
 from tenure.runtime.text import plural
 

@@ -8,7 +8,9 @@ import time
 from typing import TYPE_CHECKING, Final
 
 from tenure._options import Parser, open_coordinator
-from tenure._settings import CLIENT, JSON, Option, count, seconds
+from tenure._settings.names import CLIENT, JSON
+from tenure._settings.option import Option
+from tenure._settings.parsers import count, seconds
 from tenure.cli.output import emit, emit_json, printable
 from tenure.core.limits import MAX_LEADERS_MAX, STEP_DOWN_MAX_S
 from tenure.core.plain import plain

@@ -6,7 +6,9 @@ import argparse
 from typing import Final
 
 from tenure._options import Parser, open_coordinator
-from tenure._settings import CLIENT, Option, log_level, name_list
+from tenure._settings.names import CLIENT, log_level
+from tenure._settings.option import Option
+from tenure._settings.parsers import name_list
 from tenure.cli.output import BackgroundWriter
 from tenure.runtime.address import Address
 from tenure.runtime.errors import UsageError

@@ -11,17 +11,11 @@ from typing import Any, Final, TypeAlias
 from tenure._connect import open_client
 from tenure._coordinator import Coordinator
 from tenure._options import Parser
-from tenure._settings import (
-    CONNECT,
-    DISCOVER,
-    GROUP_KEYS,
-    PREFIX,
-    SETTINGS,
-    check_one_backend,
-    client_target,
-    connect_arguments,
-    name_list,
-)
+from tenure._settings.arguments import connect_arguments
+from tenure._settings.names import CONNECT, DISCOVER, GROUP_KEYS, SETTINGS
+from tenure._settings.option import PREFIX
+from tenure._settings.parsers import name_list
+from tenure._settings.selection import check_one_backend, client_target
 from tenure.runtime.errors import UsageError
 from tenure.stores import lookup
 

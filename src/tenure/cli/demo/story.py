@@ -12,7 +12,9 @@ from contextlib import closing, suppress
 from typing import Any, TypeVar
 
 from tenure._options import Parser
-from tenure._settings import JSON, LOG_FORMAT, Option, count, log_level
+from tenure._settings.names import JSON, LOG_FORMAT, log_level
+from tenure._settings.option import Option
+from tenure._settings.parsers import count
 from tenure.cli.demo import service
 from tenure.cli.demo.processes import ELECTION, JOB, LEASE_S, PARENT_JOB, REPLACE_AFTER_S, RUN, VOTERS, DemoEnvironment
 from tenure.cli.output import emit_json

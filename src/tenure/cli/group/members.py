@@ -8,7 +8,9 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from tenure._options import Parser
-from tenure._settings import CLIENT, JSON, TIMEOUT, Option, seconds
+from tenure._settings.names import CLIENT, JSON, TIMEOUT
+from tenure._settings.option import Option
+from tenure._settings.parsers import seconds
 from tenure.cli.action import Action
 from tenure.cli.group.access import open_group
 from tenure.cli.output import emit, emit_json, table, yes_no

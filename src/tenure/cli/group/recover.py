@@ -8,7 +8,8 @@ from dataclasses import replace as changed
 from typing import TYPE_CHECKING, Any
 
 from tenure._options import Parser
-from tenure._settings import CONNECT, DISCOVER, JSON, SECRET_FILE, TIMEOUT, TLS, Option
+from tenure._settings.names import CONNECT, DISCOVER, JSON, SECRET_FILE, TIMEOUT, TLS
+from tenure._settings.option import Option
 from tenure.cli.group import recover_running
 from tenure.cli.group.owner import Owner, acting_as, owner_of
 from tenure.cli.group.snapshot import GROUP, describe_new_group, directory_of, disk_env, emit_new_group, members_of

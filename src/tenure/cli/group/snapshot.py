@@ -14,7 +14,9 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from tenure._options import Parser
-from tenure._settings import CLIENT, DISCOVER, JSON, LOG_FORMAT, Option, address, addresses, log_level, seconds
+from tenure._settings.names import CLIENT, DISCOVER, JSON, LOG_FORMAT, log_level
+from tenure._settings.option import Option
+from tenure._settings.parsers import address, addresses, seconds
 from tenure.cli.action import Action
 from tenure.cli.group.access import open_group
 from tenure.cli.group.owner import acting_as, owner_of

@@ -6,7 +6,7 @@ import argparse
 import sys
 
 from tenure._options import Parser
-from tenure._settings import CLIENT, JSON
+from tenure._settings.names import CLIENT, JSON
 from tenure.cli.group.access import discover_group
 from tenure.cli.output import duration, emit, emit_json, printable, table, yes_no
 from tenure.core.plain import plain

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 
 from tenure._options import Parser
-from tenure._settings import CLIENT, JSON
+from tenure._settings.names import CLIENT, JSON
 from tenure.cli.group.access import open_group
 from tenure.cli.output import emit, emit_json
 

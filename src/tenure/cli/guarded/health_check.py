@@ -18,7 +18,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from tenure._settings import Option, count, seconds
+from tenure._settings.option import Option
+from tenure._settings.parsers import count, seconds
 from tenure.cli.guarded.guarded_command import CommandOptions, GuardedCommand
 from tenure.cli.output import printable
 from tenure.runtime.env import boot_clock

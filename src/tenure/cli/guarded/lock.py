@@ -10,7 +10,9 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from tenure._options import Parser, open_coordinator_async
-from tenure._settings import CLIENT, Option, seconds
+from tenure._settings.names import CLIENT
+from tenure._settings.option import Option
+from tenure._settings.parsers import seconds
 from tenure.cli.guarded.candidacy import Candidacy
 from tenure.cli.guarded.cron import claim_minute, claims_key
 from tenure.cli.guarded.guarded_command import GuardedCommand

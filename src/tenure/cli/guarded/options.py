@@ -8,7 +8,8 @@ import os
 import shutil
 from typing import TYPE_CHECKING
 
-from tenure._settings import Option, count, seconds
+from tenure._settings.option import Option
+from tenure._settings.parsers import count, seconds
 from tenure.cli.guarded.guarded_command import CommandOptions
 from tenure.cli.main import report_problem
 from tenure.core.limits import LEASE_MAX_MS, LEASE_MIN_MS, TOKEN_MAX

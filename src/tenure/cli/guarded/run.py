@@ -22,7 +22,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from tenure._options import Parser, open_coordinator_async, read_tls
-from tenure._settings import (
+from tenure._settings.names import (
     CONNECT,
     DISCOVER,
     LOG_FORMAT,
@@ -31,9 +31,9 @@ from tenure._settings import (
     SETTINGS,
     TIMEOUT,
     TLS,
-    Option,
     log_level,
 )
+from tenure._settings.option import Option
 from tenure.cli.entry import RELOAD_SIGNALS
 from tenure.cli.guarded.candidacy import Candidacy
 from tenure.cli.guarded.guarded_command import CommandOptions, GuardedCommand

@@ -11,7 +11,7 @@ from typing import Final
 
 from tenure._coordinator import Coordinator
 from tenure._options import Parser, open_coordinator
-from tenure._settings import CLIENT, JSON
+from tenure._settings.names import CLIENT, JSON
 from tenure.cli.health import countdown
 from tenure.cli.job_admin.job_runs import confirm
 from tenure.cli.output import emit, emit_json, printable

@@ -11,7 +11,8 @@ from urllib.parse import quote, urlencode
 from django.conf import global_settings, settings
 from django.db import DEFAULT_DB_ALIAS, connections
 
-from tenure._settings import CONNECT, check_replaced_target
+from tenure._settings.names import CONNECT
+from tenure._settings.selection import check_replaced_target
 from tenure.integrations._environment import BACKEND_KEYS, checked, only_local, target_of
 from tenure.runtime.errors import UsageError
 
