@@ -1,8 +1,7 @@
 """The lifecycle of one replica: a data directory, and the node that runs on it.
 
-``Replica._run`` calls one method for each ``ReplicaPhase``. That method polls the other replicas, and carries out
-what the package ``group`` decides. ``Replica.follow`` acts on the leader's replies. Each change is saved first, and
-then restarts the node if that needs other settings.
+``phases.py`` polls the other replicas, and ``Replica.follow`` acts on the leader's replies. Each change is saved first,
+and then restarts the node if that needs other settings.
 """
 
 from __future__ import annotations
@@ -10,18 +9,16 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from math import inf
-from typing import Any, Final
+from typing import Any
 
 from tenure.cluster.client.link.connector import TcpConnector
 from tenure.cluster.config import NodeConfig
-from tenure.cluster.group import forming
-from tenure.cluster.group.forming import FormingDecision, PollResult
 from tenure.cluster.group.messages import GroupView, Offer
 from tenure.cluster.net.metrics_page import MetricsPage
 from tenure.cluster.net.tls import Credentials
 from tenure.cluster.platform import machine
 from tenure.cluster.platform.ports import Connection, Env, Hello, Welcome
-from tenure.cluster.platform.wakeup import Unchanged, Wakeup, sleep
+from tenure.cluster.platform.wakeup import sleep
 from tenure.cluster.protocol.status import MemberStatus, NodeStatus, Report
 from tenure.cluster.replica import manager
 from tenure.cluster.replica.contact import LeaderContact
@@ -30,34 +27,18 @@ from tenure.cluster.replica.drain import Departure, NodeDrain
 from tenure.cluster.replica.finder import ReplicaFinder
 from tenure.cluster.replica.history import VoterHistory, report_absences
 from tenure.cluster.replica.node import Node, NodeOwner
+from tenure.cluster.replica.phases import Phases
 from tenure.cluster.replica.processes import Processes
+from tenure.cluster.replica.readiness import POLL_S, Readiness
 from tenure.cluster.replica.static_group import StaticGroup
 from tenure.cluster.replica.survivor import Survivor
 from tenure.cluster.server.context import Handlers
 from tenure.cluster.storage import Meta, Storage
 from tenure.runtime import logs
-from tenure.runtime.errors import AuthenticationError, CoordinationError, Unavailable
+from tenure.runtime.errors import CoordinationError
 from tenure.runtime.text import program
 
 logger = logs.Logger(__name__)
-
-FORM_AFTER_S: Final = 2.0
-"""How long there must be no sign of a group before the replica acts on that."""
-ABANDON_AFTER_S: Final = 5.0
-"""How long a bootstrap node keeps to its attempt after the conditions for it have ended."""
-POLL_S: Final = 0.5
-POLL_AGAIN_S: Final = 5.0
-"""The interval between two polls of other replicas while the leader responds."""
-LEADER_POLL_S: Final = 1.0
-"""The same for the leader. It is shorter than ``FORM_AFTER_S``, so that new replicas hear from it before they form."""
-ANSWERS_PER_POLL: Final = 16
-RECOVERY_PAUSE_MAX_S: Final = 2.0
-"""A replica that asks all the others skips one poll for each ``ANSWERS_PER_POLL`` of them, but no longer than this."""
-READY_POLL_S: Final = 0.02
-REPORT_MISTAKE_S: Final = 5.0
-"""A wrong secret or setting is logged as a warning once it has lasted this long."""
-REPORT_WAITING_S: Final = 30.0
-"""The same for any other reason to wait, because replicas that start together may be this far apart."""
 
 
 class Replica(NodeOwner):
@@ -98,18 +79,10 @@ class Replica(NodeOwner):
         self._static = StaticGroup(env, self.directory, self._connector)
         self._history = VoterHistory()
         self._metrics_page = MetricsPage(env, self._metrics, lambda: processes.state.rollout_ready)
+        self.readiness = Readiness(self)
+        self._phases = Phases(self, self._finder, self._contact, self._survivor, self._static)
 
-        # A process that takes over a running replica need not look for a recovery before its first election.
-        self._has_polled = processes.state.ready
-        self._sees = b""
-        self._found_no_group = False
-        self._group_down_since = processes.state.observations.group_down_since
-        self._same_decision = Unchanged(env)
-        self._no_group = Unchanged(env)
-        self._waiting: CoordinationError | None = None
-        self._warn_at = processes.state.observations.warn_at
         self._voters_seen: int | None = None
-        self._news = Wakeup(env)
         self._started = asyncio.Event()
         self._closed = False
         self._tasks: set[asyncio.Task[None]] = set()
@@ -156,7 +129,7 @@ class Replica(NodeOwner):
             self.storage.check_in_place()
             self.directory.prepare(self.processes.state)
             self.directory.listen = await self._finder.where_to_listen(self.config.listen)
-            self._note_host()
+            self.note_host()
             await self._start_node()
             (await self.running()).continue_from(self.processes.state.observations)
             if self.config.metrics is not None:
@@ -166,9 +139,9 @@ class Replica(NodeOwner):
             raise
         self.config.log_weaknesses()
         self.spawn(self._watch_node(), "tenure-node-watch")
-        self.spawn(self._run(), "tenure-replica")
+        self.spawn(self._phases.run(), "tenure-replica")
         self.spawn(self._contact.run(), "tenure-contact")
-        self.spawn(self._become_ready(), "tenure-readiness")
+        self.spawn(self.readiness.run(), "tenure-readiness")
         self.spawn(report_absences(self.env, self.running, self.config.replace_after_s), "tenure-absences")
 
     async def _watch_node(self) -> None:
@@ -176,259 +149,35 @@ class Replica(NodeOwner):
         while True:
             node = await self.running()
             self.storage.check_in_place()
-            observations = node.observations()._replace(group_down_since=self._group_down_since, warn_at=self._warn_at)
+            observations = node.observations()._replace(
+                group_down_since=self.readiness.group_down_since, warn_at=self.readiness.warn_at
+            )
             if observations != self.processes.state.observations:
                 self.processes.publish(observations=observations)
             await sleep(self.env, POLL_S)
 
-    # The phases. Each of these methods polls the other replicas once.
+    # What the phases and the readiness need from their replica.
 
-    async def _run(self) -> None:
-        polled_at = -inf
-        while True:
-            await self._wait_for_next_poll(polled_at)
-            polled_at = self.env.clock()
-            await self._discover()
-            match self.directory.phase:
-                case ReplicaPhase.SEARCHING:
-                    await self._search()
-                case ReplicaPhase.BOOTSTRAPPING:
-                    await self._bootstrap()
-                case ReplicaPhase.SPARE:
-                    await self._watch_as_spare()
-                case ReplicaPhase.VOTER:
-                    await self._watch_as_voter()
-                case ReplicaPhase.PASSIVE:
-                    await self._watch_passively()
-                case ReplicaPhase.STATIC:
-                    await self._watch()
-            self._allow_elections()
-            await sleep(self.env, POLL_S)
-
-    async def _search(self) -> None:
-        """Join a group, or begin to form one once that has been the decision for a while."""
-        decision = await self._join_or_decide()
-        if decision is None:
-            return
-        self._sees = decision.sees
-        is_bootstrap_node = self.address in decision.bootstrap_nodes
-        if self._same_decision.lasts(decision if is_bootstrap_node else None, FORM_AFTER_S):
-            logger.info("replica.forming node=%s bootstrap_nodes=%s", self.address, ",".join(decision.bootstrap_nodes))
-            self.directory.bootstrap_nodes = decision.bootstrap_nodes
-            self.update(restart=True, data_state="active", voters=self.config.voters)
-        elif self._finder.back_off_s:
-            await sleep(self.env, self._finder.back_off_s)
-
-    async def _bootstrap(self) -> None:
-        """Watch the node form the group with the other bootstrap nodes, and give up if the conditions have ended."""
-        decision = await self._join_or_decide()
-        if decision is None:
-            return
-        has_changed = (decision.bootstrap_nodes, decision.sees) != (self.directory.bootstrap_nodes, self._sees)
-        if self._same_decision.lasts(has_changed, ABANDON_AFTER_S):
-            logger.info("replica.forming_abandoned node=%s", self.address)
-            self.directory.bootstrap_nodes = ()
-            self.update(restart=True, voters=0)
-
-    async def _watch_as_spare(self) -> None:
-        """Look for this spare's group.
-
-        A spare that starts beside another group, and finds no sign of its own, starts over as a new replica.
-        """
-        poll = await self._poll()
-        if self._has_used_group() or not forming.may_be_left_over(self.report(), poll):
-            self._act_on(poll)
-        elif poll.led:
-            logger.info("replica.forgot_group node=%s cluster_id=%s", self.address, self.meta.cluster_id.hex())
-            self.become_spare(cluster_id=b"", predecessors=(), inherited=(), voters=0)
-        else:
-            self._wait(self._why_no_leader(poll))
-
-    async def _watch_as_voter(self) -> None:
-        """Watch the group, and take part in a recovery if it has lost its leader."""
-        if self._has_lost_managed_leader():
-            await self._watch_for_recovery()
-        else:
-            await self._watch()
-
-    async def _watch_passively(self) -> None:
-        """Keep any data until the leader says that it is not needed, or until a recovery uses it."""
-        if self.directory.has_data and self._has_lost_managed_leader():
-            await self._watch_for_recovery()
-        else:
-            await self._watch()
-
-    # Between two polls.
-
-    async def _wait_for_next_poll(self, polled_at: float) -> None:
-        while True:
-            await self.running()
-            self._notice_resize()
-            if self._is_time_to_poll(await self.running(), self.env.clock() - polled_at):
-                return
-            await sleep(self.env, POLL_S)
-
-    def _is_time_to_poll(self, node: Node, since_last_s: float) -> bool:
-        # Polls would only slow an ordinary election down.
-        if self._contact.is_recent and since_last_s < (LEADER_POLL_S if node.raft.is_leader else POLL_AGAIN_S):
-            return False
-        if self.directory.phase is ReplicaPhase.STATIC:
-            return self._static.needs_poll(node, since_last_s)
-        return True
-
-    async def _discover(self) -> None:
-        await self._finder.discover()
-        await self.running()
-        self.directory.choose_address(self._finder.listed)
-        self._note_host()
-        self.update()
-        await self.running()
-
-    def _note_host(self) -> None:
+    def note_host(self) -> None:
         """Have the certificate checked once this host and the names in discovery are known, since it must name one."""
         knows_names = self.config.discover is None or bool(self._finder.listed)
         if self.tls is not None and knows_names and self.directory.is_placed and not self.config.single:
             self.tls.own_host = self.directory.address.host
 
-    def _allow_elections(self) -> None:
-        self._has_polled = True
+    def notice_resize(self) -> None:
         if self.node is not None:
-            self.node.raft.allow_elections()
+            self.become_managed(self.node.raft.member_lists[0].voters)
 
-    def _notice_resize(self) -> None:
-        if self.node is not None:
-            self._become_managed(self.node.raft.member_lists[0].voters)
-
-    def _become_managed(self, voters: int) -> None:
+    def become_managed(self, voters: int) -> None:
         """Save that this member's static group now keeps this many voters, unless that is 0."""
         if voters and self.meta.joined and not self.meta.voters:
             self.update(voters=voters, address=self.meta.address or self.address)
 
-    # Finding or forming a group.
-
-    async def _join_or_decide(self) -> FormingDecision | None:
-        """Join a group if one has formed, and return None. Otherwise return the decision about forming one."""
-        poll = await self._finder.search(self.report())
-        if not await self._is_still_searching():
-            return None
-        me = self.report()
-        decision = forming.decide(me, poll)
-        has_nothing_to_protect = forming.has_nothing_to_protect(me, poll)
-        self._found_no_group = has_nothing_to_protect and poll.is_complete
-        if self._no_group.lasts(has_nothing_to_protect, FORM_AFTER_S):
-            self._let_rollout_continue()
-        if decision.adopt is not None:
-            # Bootstrap nodes that cannot see this group must not rely on this replica's earlier agreement.
-            self._sees = b""
-            await self._apply(decision.adopt, poll.led[decision.adopt.cluster_id])
-            return None
-        self._wait(decision.waiting)
-        if decision.formed:
-            # Another bootstrap node has formed the group with this replica. The remaining ones may be gone.
-            formed = dict(decision.formed)
-            logger.info("raft.formed node=%s members=%s", self.address, ",".join(sorted(formed)))
-            self.update(restart=True, formed=formed, joined=True, voters=len(formed))
-            return None
-        return decision
-
-    async def _apply(self, group: Report, leader: str) -> None:
-        refusal = await self._contact.apply(leader, group.cluster_id)
-        self._wait(refusal)
-        if refusal is None and await self._is_still_searching():
-            self._adopt(group, leader)
-
-    async def _is_still_searching(self) -> bool:
-        await self.running()
-        return self.directory.phase in (ReplicaPhase.SEARCHING, ReplicaPhase.BOOTSTRAPPING)
-
-    def _adopt(self, group: Report, leader: str) -> None:
-        """Become a spare of the group of another replica, and set aside any data from before."""
-        logger.info(
-            "replica.found_group node=%s cluster_id=%s at=%s", self.address, group.cluster_id.hex(), group.address
-        )
-        self._contact.switch_group(leader)
-        self._finder.forget_second_group()
-        self.become_spare(
-            cluster_id=group.cluster_id, predecessors=group.predecessors, inherited=group.inherited, voters=group.voters
-        )
-
-    # Watching for the leader, for a recovery and for a second group.
-
-    def _has_used_group(self) -> bool:
+    def has_used_group(self) -> bool:
         return self.processes.state.ready or self._contact.last_view is not None
 
-    def _has_lost_managed_leader(self) -> bool:
-        knows_leader = self.node is not None and bool(self.node.leader())
-        return self.meta.voters > 0 and not self._contact.is_recent and not knows_leader
-
-    async def _watch(self) -> None:
-        """Ask a few replicas."""
-        self._act_on(await self._poll())
-
-    def _act_on(self, poll: PollResult) -> None:
-        if self._change_group(poll):
-            return
-        self._learn_from(poll)
-        if self.view is None:
-            self._wait(self._why_no_leader(poll))
-
-    async def _watch_for_recovery(self) -> None:
-        """Ask all replicas, and take part in a recovery if the voters have returned at other addresses."""
-        poll = await self._poll([*self._finder.listed, *self._survivor.addresses()])
-        if self._change_group(poll):
-            return
-        self._learn_from(poll)
-        if self.view is None:
-            otherwise = self._why_no_leader(poll)
-            recovering = await self._survivor.advance(poll)
-            self._wait(forming.refusal(poll) or recovering or otherwise)
-            # Asking many replicas all the time would take the CPU time that an election needs.
-            await sleep(self.env, min(POLL_S * (len(poll.reports) // ANSWERS_PER_POLL), RECOVERY_PAUSE_MAX_S))
-
-    async def _poll(self, more: Sequence[str] = ()) -> PollResult:
-        poll = await self._finder.poll(self.report(), more, has_leader=self.view is not None)
-        await self.running()
-        is_down = self.view is None and not poll.leader_for(self.meta.cluster_id) and forming.refusal(poll) is None
-        self._group_down_since = min(self._group_down_since, self.env.clock()) if is_down else inf
-        return poll
-
-    def _change_group(self, poll: PollResult) -> bool:
-        """Join a group that has replaced this replica's own, and return whether there is one."""
-        group = forming.group_to_join(self.report(), poll, has_leader=self.view is not None)
-        if group is not None:
-            self._adopt(group, poll.led.get(group.cluster_id, ""))
-        return group is not None
-
-    def _learn_from(self, poll: PollResult) -> None:
-        me = self.report()
-        if other := forming.second_group(me, poll):
-            self._finder.note_second_group(me, other)
-        for other in poll.reports.values():
-            if me.cluster_id and other.cluster_id == me.cluster_id:
-                self._become_managed(other.voters)
-        self._contact.suggest(poll.leader_for(me.cluster_id))
-
-    def _why_no_leader(self, poll: PollResult) -> CoordinationError | None:
-        refusal = self._contact.refusal if poll.leader_for(self.meta.cluster_id) else None
-        return self.directory.mismatch() or refusal or forming.why_no_leader(self.report(), poll)
-
-    def _wait(self, why: CoordinationError | None) -> None:
-        """Record why the replica is waiting, and warn if the wait lasts, even if its details keep changing."""
-        self._news.wake()
-        # The errors of the other replicas cannot say what is wrong with this one's certificate.
-        why = self._certificate_problem() or why
-        if why is None:
-            self._waiting = None
-            self._warn_at = inf
-        elif str(why) != str(self._waiting):
-            warn_at = self.env.clock() + (REPORT_WAITING_S if isinstance(why, Unavailable) else REPORT_MISTAKE_S)
-            is_same_wait = self._waiting is None or type(why) is type(self._waiting)
-            self._warn_at = min(self._warn_at, warn_at) if is_same_wait else warn_at
-            self._waiting = why
-            logger.info("replica.waiting node=%s reason=%s", self.address, why)
-        if self.env.clock() >= self._warn_at:
-            self._warn_at = inf
-            logger.warning("replica.waiting node=%s reason=%s", self.address, why)
+    def problem(self) -> CoordinationError | None:
+        return self.readiness.problem()
 
     # Talking to the leader: ``contact.Offerer``.
 
@@ -445,13 +194,13 @@ class Replica(NodeOwner):
         if self.directory.phase is ReplicaPhase.VOTER and self._contact.is_recent:
             # Its own node takes part in the election.
             return ""
-        members = [address for address in self._known_members() if address != self.address]
+        members = [address for address in self.known_members() if address != self.address]
         poll = await self._finder.ask(
             self.address, members, lambda status: status.has_quorum and status.report.cluster_id == self.meta.cluster_id
         )
         return (await self.running()).leader() or poll.leader_for(self.meta.cluster_id)
 
-    def _known_members(self) -> list[str]:
+    def known_members(self) -> list[str]:
         """Return the members according to the leader's last reply, however old, and this node's own log."""
         view = self._contact.last_view
         own = self.node.voters() if self.node is not None and self.meta.joined else ()
@@ -474,7 +223,7 @@ class Replica(NodeOwner):
             data_of=(self.meta.address or self.address) if holds_data else "",
             passive=self.directory.is_passive,
             unreached=() if view is None else tuple(member for member in view.members if member not in connected),
-            starting=not self._has_used_group() and not self.is_closing,
+            starting=not self.has_used_group() and not self.is_closing,
         )
 
     def follow(self, node: Node, view: GroupView) -> None:
@@ -484,8 +233,8 @@ class Replica(NodeOwner):
         node.server.members_changed(view.members)
         if self.directory.is_managed:
             self._history.note(view.members, self.env.wall())
-        self._group_down_since = inf
-        self._wait(None)
+        self.readiness.group_down_since = inf
+        self.readiness.wait(None)
         if group.voters != self._voters_seen:
             self._voters_seen = group.voters
             self._log_difference(view)
@@ -508,66 +257,6 @@ class Replica(NodeOwner):
         if not view.status.voters and self.address not in view.members:
             logger.info("replica.client node=%s this address is not a member, so it works as a client", self.address)
 
-    # Readiness.
-
-    async def _become_ready(self) -> None:
-        stored_id = self.meta.cluster_id if self.meta.voters and not self.config.ephemeral else None
-        while True:
-            await self.running()
-            # The last voter may only start later in this rollout. Going on loses no data, because the disks last.
-            awaits_stored_group = self.meta.cluster_id == stored_id and self.directory.mismatch() is None
-            # Beside a group that may be working, going on would stop its next voter.
-            if awaits_stored_group and self.env.clock() - self._group_down_since >= self.config.replace_after_s:
-                self._let_rollout_continue()
-            if unusable := self._certificate_problem():
-                self._wait(unusable)
-                self.processes.publish(problem=unusable)
-                await sleep(self.env, POLL_S)
-                continue
-            problem = self.problem()
-            if problem is None:
-                # A static group gives this replica no vote, so it would not survive the rest of the rollout.
-                if self.meta.voters > 0 or self.config.discover is None:
-                    self.processes.publish(ready=True, rollout_ready=True, problem=None)
-                    return
-                self.processes.publish(ready=True, problem=None)
-            elif str(problem) != str(self.processes.state.problem):
-                self.processes.publish(problem=problem)
-            await self._news.sleep(POLL_S if self.directory.is_managed else READY_POLL_S)
-
-    def _let_rollout_continue(self) -> None:
-        if self._certificate_problem() is None:
-            self.processes.publish(rollout_ready=True)
-
-    def _certificate_problem(self) -> CoordinationError | None:
-        """Return the error for a certificate that this replica cannot use, if any.
-
-        Such a replica may get connections in one direction, but two of them cannot connect at all.
-        """
-        if self.tls is None or not (problem := self.tls.problem()):
-            return None
-        return AuthenticationError(problem, "replace the files; the node reads them again without a restart")
-
-    def problem(self) -> CoordinationError | None:
-        """Return why a replica that has just started would not have taken its place now."""
-        node = self.node
-        phase = self.directory.phase
-        if node is None:
-            return Unavailable("the node is restarting", "try again")
-        if (view := self.view) is not None:
-            if view.changing:
-                return Unavailable("a voter is being replaced", "wait for that before you stop another replica")
-            return node.problem() if self.address in view.members and phase is not ReplicaPhase.PASSIVE else None
-        if phase is ReplicaPhase.STATIC:
-            return node.problem()
-        if known := self.directory.mismatch() or self._waiting:
-            return known
-        if phase in (ReplicaPhase.BOOTSTRAPPING, ReplicaPhase.VOTER):
-            return node.problem() or Unavailable("the Raft leader has not responded yet", "try again")
-        if phase is ReplicaPhase.SEARCHING:
-            return Unavailable("no Raft leader was found yet", "this replica is still asking the others")
-        return forming.why_spare_waits(self.address, self._known_members())
-
     # Closing.
 
     def begin_drain(self, departure: Departure = Departure.CLOSING) -> None:
@@ -581,7 +270,7 @@ class Replica(NodeOwner):
         """Return whether the node may stop. Poll this once the process has finished its own work."""
         if self.failure is not None or self._closed:
             return True
-        self._notice_resize()
+        self.notice_resize()
         self.begin_drain(Departure.DONE)
         if self.node is None or not self._drain.is_over(self.node, self._reason_to_stop(self.node)):
             return False
@@ -652,7 +341,7 @@ class Replica(NodeOwner):
         node = self.node = self._last_node = await Node.start(
             self.env, config, storage, self._node_failed, self.tls, self
         )
-        if self.directory.phase is ReplicaPhase.VOTER and not self._has_polled:
+        if self.directory.phase is ReplicaPhase.VOTER and not self._phases.has_polled:
             # The group may have been recovered without this voter, which must not revive the old one.
             node.raft.hold_elections()
         node.watch_disk()
@@ -744,7 +433,7 @@ class Replica(NodeOwner):
 
     def add_details(self, status: NodeStatus) -> NodeStatus:
         # The list of replicas lets a recovery find all survivors from any of them.
-        replicas = (*self._known_members(), *self._finder.listed)
+        replicas = (*self.known_members(), *self._finder.listed)
         return status._replace(replicas=replicas, changes=tuple(self._history.changes))
 
     def report(self) -> Report:
@@ -762,8 +451,8 @@ class Replica(NodeOwner):
             passive=self.directory.is_passive,
             position=self.storage.log_end.position,
             founders=tuple(meta.formed.items()) if meta.joined else (),
-            sees=self._sees,
-            found_no_group=self._found_no_group,
+            sees=self._phases.sees,
+            found_no_group=self._phases.found_no_group,
             closing=self.is_closing,
             wanted_id=self.config.cluster_id,
         )

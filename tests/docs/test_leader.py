@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tenure.cluster.replica.replica import REPORT_WAITING_S
+from tenure.cluster.replica.readiness import REPORT_WAITING_S
 from tests.docs.markdown import examples
 from tests.docs.support_terminals import Reader, as_replica, create_credentials, wait_for_more
 from tests.support import eventually

@@ -89,7 +89,7 @@ def test_health_follows_every_voters_certificate_through_its_life(machines: Mach
 def test_rollout_stops_at_the_first_replica_with_an_unusable_certificate(
     machines: Machines, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tenure.cluster.replica.replica.REPORT_MISTAKE_S", 1.0)
+    monkeypatch.setattr("tenure.cluster.replica.readiness.REPORT_MISTAKE_S", 1.0)
     host = "shop-2.shop"
     address = f"{host}:{machines.port}"
     authority = machines.authority

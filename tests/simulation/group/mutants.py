@@ -16,12 +16,12 @@ from tenure.cluster.raft.member_changes import MemberChanges
 from tenure.cluster.raft.members import JOINING
 from tenure.cluster.raft.node import RaftNode
 from tenure.cluster.recovery import recover
-from tenure.cluster.replica import finder, manager, survivor
-from tenure.cluster.replica import replica as lifecycle
+from tenure.cluster.replica import finder, manager, phases, survivor
 from tenure.cluster.replica.contact import LeaderContact
 from tenure.cluster.replica.directory import DataDirectory
 from tenure.cluster.replica.manager import Manager
 from tenure.cluster.replica.node import Node
+from tenure.cluster.replica.readiness import Readiness
 from tenure.cluster.replica.replica import Replica
 from tenure.cluster.server.server import Server
 from tests.simulation.group import forming as starts
@@ -46,6 +46,10 @@ def _arguments(owner: object, name: str, change: Callable[..., tuple[Any, ...]])
 def _result(owner: object, name: str, change: Callable[..., object]) -> Patch:
     """Change the result of a function. ``change`` gets the result, followed by the arguments."""
     return replaced(owner, name, lambda original: lambda *given: change(original(*given), *given))
+
+
+def _after_wait(action: Callable[[Replica], None]) -> Patch:
+    return _result(Readiness, "wait", lambda _, readiness, why: action(readiness._replica))
 
 
 def _reports(**changes: Any) -> Patch:
@@ -91,7 +95,7 @@ def _forget_group(_: None, directory: DataDirectory, state: object) -> None:
         directory.save(cluster_id=b"", voters=0)
 
 
-def _abandon_formed_group(_: None, replica: Replica, why: object) -> None:
+def _abandon_formed_group(replica: Replica) -> None:
     if replica.node is not None and replica.meta.joined and not replica.meta.cluster_id:
         replica.become_spare(voters=0)
 
@@ -147,7 +151,7 @@ FORMING = {
         _reports(found_no_group=True), starts.one_of_many_addresses_is_silent, TOO_EARLY
     ),
     "a group forms without a delay": _mutant(
-        patched(lifecycle, "FORM_AFTER_S", 0.0), starts.briefly_disjoint, SECOND_GROUP
+        patched(phases, "FORM_AFTER_S", 0.0), starts.briefly_disjoint, SECOND_GROUP
     ),
     "replicas found earlier are forgotten": _mutant(
         patched(finder, "REMEMBERED_MAX", 0), starts.changing_sides, SECOND_GROUP, seed=1
@@ -155,9 +159,9 @@ FORMING = {
     "only the latest answer is compared": _mutant(
         _arguments(forming, "decide", _only_listed), sequences.eight_of_ten_are_listed, UNSETTLED
     ),
-    "an attempt is never abandoned": _mutant(patched(lifecycle, "ABANDON_AFTER_S", inf), "founding", UNSETTLED, seed=3),
+    "an attempt is never abandoned": _mutant(patched(phases, "ABANDON_AFTER_S", inf), "founding", UNSETTLED, seed=3),
     "an attempt is not resumed": _mutant(_reports(founders=()), "founding", UNSETTLED, seed=1),
-    "a formed group is abandoned": _mutant(_result(Replica, "_wait", _abandon_formed_group), "founding", "Violation"),
+    "a formed group is abandoned": _mutant(_after_wait(_abandon_formed_group), "founding", "Violation"),
     "spares do not store the cluster id": _mutant(
         _result(DataDirectory, "prepare", _forget_group), "reboot", SECOND_GROUP
     ),
@@ -165,7 +169,7 @@ FORMING = {
         _arguments(Replica, "__init__", _ignore_cluster_id), starts.disjoint_with_cluster_id, SECOND_GROUP
     ),
     "replicas stop polling": _mutant(
-        lambda: mock.patch.multiple(lifecycle, POLL_AGAIN_S=1e6, LEADER_POLL_S=1e6),
+        lambda: mock.patch.multiple(phases, POLL_AGAIN_S=1e6, LEADER_POLL_S=1e6),
         starts.disjoint,
         LIVENESS + "each group reports the other",
     ),
@@ -201,7 +205,7 @@ def _spread_votes(step: VoterChange | None, group: PolicyInput) -> VoterChange |
     return step or (VoterChange("add", group.spares[0].address, "") if is_due else None)
 
 
-def _set_aside_without_leader(_: None, replica: Replica, why: object) -> None:
+def _set_aside_without_leader(replica: Replica) -> None:
     if replica.node and replica.view is None and replica.directory.has_data and replica.processes.state.ready:
         replica.become_spare()
 
@@ -263,7 +267,7 @@ POLICIES = {
         patched(manager, "PASS_OVER_S", 0.0), "replacement", LIVENESS + "is replaced", seed=9
     ),
     "data is set aside after a timeout": _mutant(
-        _result(Replica, "_wait", _set_aside_without_leader), "faults", SAFETY + "set its data aside", seed=7
+        _after_wait(_set_aside_without_leader), "faults", SAFETY + "set its data aside", seed=7
     ),
     "data is set aside before the removal is committed": _mutant(
         patched(MemberChanges, "involves", _in_newest_list), "faults", SAFETY + "set its data aside", seed=1
@@ -331,7 +335,7 @@ LEAVING = {
         _result(Replica, "_reason_to_stop", _needs_its_leader), sequences.delete_all_with_a_slow_one, STUCK
     ),
     "a resized group stays static on its member": _mutant(
-        _always(Replica, "_notice_resize", None), sequences.static_group_grows, LIVENESS
+        _always(Replica, "notice_resize", None), sequences.static_group_grows, LIVENESS
     ),
     "a paused replica counts as gone": _mutant(
         patched(policy, "PAUSE_MAX_S", manager.OFFER_EXPIRY_S), sequences.last_replica_is_paused, STOPPED
@@ -362,7 +366,7 @@ def _protection(change: Callable[[Any, Any], Any]) -> Patch:
     return _arguments(forming, "has_nothing_to_protect", lambda me, poll: (me, change(me, poll)))
 
 
-def _follow_problem(_: None, replica: Replica, why: object) -> None:
+def _follow_problem(replica: Replica) -> None:
     replica.processes.publish(rollout_ready=replica.problem() is None)
 
 
@@ -391,11 +395,9 @@ READINESS = {
     "the group in cluster_id is not protected": _mutant(
         _reports(wanted_id=b""), sequences.cluster_id_names_a_missing_group, TOO_EARLY
     ),
-    "a static group is not protected": _mutant(
-        _result(Replica, "_wait", _follow_problem), sequences.static_group_grows, TOO_EARLY
-    ),
+    "a static group is not protected": _mutant(_after_wait(_follow_problem), sequences.static_group_grows, TOO_EARLY),
     "readiness follows the state of the group": _mutant(
-        _result(Replica, "_wait", _follow_problem), "platform", POLICY + "lost its readiness", seed=6
+        _after_wait(_follow_problem), "platform", POLICY + "lost its readiness", seed=6
     ),
 }
 

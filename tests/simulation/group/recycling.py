@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from unittest.mock import Mock, patch
 
 from tenure.cluster.config import REPLACE_AFTER_S
-from tenure.cluster.replica.replica import REPORT_WAITING_S
+from tenure.cluster.replica.readiness import REPORT_WAITING_S
 from tenure.health.backend import MISSING_MARGIN_S
 from tenure.health.check import find_problems
 from tests.simulation.group import platform
@@ -79,7 +79,7 @@ async def voter_waits_for_its_stopped_group(world: World) -> None:
     for machine in world.machines:
         machine.crash()
     first.start()
-    with recycled_workers(world), patch("tenure.cluster.replica.replica.logger") as logger:
+    with recycled_workers(world), patch("tenure.cluster.replica.readiness.logger") as logger:
         await world.sleep(min(REPLACE_AFTER_S, REPORT_WAITING_S) - 1.0)
         world.require(not first.is_rollout_ready, "the replica was ready too early")
         world.require(not _has_warned(logger, "replica.waiting"), "the replica warned too early")

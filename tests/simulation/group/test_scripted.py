@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 import pytest
 
-from tenure.cluster.replica.replica import REPORT_WAITING_S
+from tenure.cluster.replica.readiness import REPORT_WAITING_S
 from tenure.cluster.storage import INDEX, TERM
 from tests.simulation.group.machine import Machine
 from tests.simulation.group.recovery import recover
@@ -93,5 +93,5 @@ def test_long_wait_is_a_warning_although_its_reason_keeps_changing() -> None:
         await world.sleep(15.0)
         assert warnings() == 1
 
-    with simulated(random.Random(0)) as world, patch("tenure.cluster.replica.replica.logger") as logger:
+    with simulated(random.Random(0)) as world, patch("tenure.cluster.replica.readiness.logger") as logger:
         world.loop.run_until_complete(scenario(world))

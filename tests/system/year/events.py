@@ -13,7 +13,7 @@ from contextlib import suppress
 from datetime import timedelta
 
 import tenure
-from tenure.cluster.replica.replica import FORM_AFTER_S
+from tenure.cluster.replica.phases import FORM_AFTER_S
 from tests.system.year.datacenter import Halted, children
 from tests.system.year.deployment import VOTERS
 from tests.system.year.shop import LEASE_S
