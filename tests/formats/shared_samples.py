@@ -289,6 +289,7 @@ def stores() -> Samples:
     yield "default namespace", lookup.NAMESPACE
     yield "keys in a store", [names.NAMES, store.RECORDS, documents.ROOT, documents.TOMBSTONES, contention.PRIORITY]
     yield "key of the last sweep", sweep.SWEPT
+    yield "key of the mark of scans", store.SCAN_MARK
     yield "notification for all waiters", documents.WAKE_ALL
     # An existing database keeps the routine that it has, so one name must always stand for the same code.
     for found in re.finditer(r"CREATE OR REPLACE \w+ ([\w.]+)\(.*?END \$\$;", schema.SETUP, re.DOTALL):

@@ -15,14 +15,18 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import trustme
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, load_pem_private_key
 
 import tenure
+from tenure.core.index import Position
+from tenure.stores import lookup
 from tenure.testing import StoreContract
 from tests.stores.support_accounts import check_leases_and_jobs
+from tests.stores.support_index import call, put
 from tests.stores.support_kills import check_mutual_exclusion
 from tests.stores.support_servers import Server
 from tests.support import eventually
@@ -124,6 +128,28 @@ class ServerContract(StoreContract):
     @pytest.mark.shows("V15")
     def test_account_suffices_for_leases_and_jobs(self, server: Any) -> None:
         check_leases_and_jobs(f"{server.url}{'&' if '?' in server.url else '?'}namespace=backlog", runs=3)
+
+    @pytest.mark.shows("V46")
+    def test_job_records_are_only_scanned_again_after_a_write(
+        self, server: Any, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        def count() -> int:
+            return sum(size.records for size in call(reader, "queue_sizes", "q").values())
+
+        def counts_without_scan() -> bool:
+            with mock.patch.object(provider, "scan", autospec=True, side_effect=provider.scan) as scan:
+                count()
+            return not scan.called
+
+        url = f"{server.url}{'&' if '?' in server.url else '?'}namespace=idle"
+        provider = lookup.find(url).provider
+        monkeypatch.setattr("tenure.stores.store.MARKED_FROM", 1)
+        monkeypatch.setattr("tenure.stores.store.RESCANNED_PER_S", 0.001)
+        with tenure.connect(url, timeout=30) as reader, tenure.connect(url, timeout=30) as writer:
+            for written in range(1, 4):
+                put(writer, f"job/{written}", Position("q", 1))
+                assert count() == written
+                eventually(counts_without_scan, 30.0)
 
     def test_mutual_exclusion_under_kills_freezes_and_restart(self, server: Any, tmp_path: Path) -> None:
         url = f"{server.url}{'&' if '?' in server.url else '?'}namespace=kills"

@@ -9,18 +9,17 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure.core.backend import Write
 from tenure.core.index import Position, Want
 from tenure.stores import Document, Seen, Store, lookup
 from tenure.stores.providers.memory import MemoryStore
 from tenure.stores.rules.bodies import Unsettled
 from tenure.testing import StoreContract
+from tests.stores.support_index import TIMEOUT_S, call, put
 from tests.stores.support_memory import coordinator as coordinator
 from tests.stores.support_memory import run
 from tests.stores.support_memory import url as url
 from tests.support import eventually
 
-TIMEOUT_S = 30.0
 WANT = Want("", (("q", 9),), 0, 9)
 
 
@@ -84,15 +83,6 @@ def test_pages_of_a_listing_share_one_scan(slow: SlowScans) -> None:
         page = slow.indexed("q", after, 3, TIMEOUT_S)
         times, after = times + [each.time for each in page], page[-1][:3]
     assert (times, slow.now) == (list(range(1, 13)), 12)
-
-
-def call(coordinator: tenure.Coordinator, method: str, *arguments: object) -> Any:
-    backend = coordinator._backend
-    return backend.run(getattr(backend, method)(*arguments, TIMEOUT_S))
-
-
-def put(coordinator: tenure.Coordinator, key: str, position: Position, **fields: Any) -> None:
-    call(coordinator, "write_record", Write(key.encode(), b"", None, None, position=position)._replace(**fields))
 
 
 def collect(coordinator: tenure.Coordinator, callback: str) -> list[str]:

@@ -53,7 +53,6 @@ from tenure.stores.rules.records import read_record
 from tenure.stores.rules.requests import CountQueues, OutboxCall, Rule
 from tenure.stores.rules.sweep import IDLE_S, Sweep
 from tenure.stores.runner import StoreLoop
-from tenure.stores.store import Store
 from tenure.stores.tasks import Task
 from tenure.stores.views import StoreRecordFeed, Views
 
@@ -75,7 +74,7 @@ T = TypeVar("T")
 def _sweep(holding: Holding) -> None:
     loop = holding.loop
     if not loop.closing:
-        sweep = Sweep(holding.rules, has_index=type(loop.store).indexed is not Store.indexed)
+        sweep = Sweep(holding.rules, has_index=loop.has_index)
         task = holding.spawn("sweep", lambda _: sweep.run(), float("inf"))
         task.background = True
         task.ended = lambda _: loop.call_later(IDLE_S * loop.random.uniform(1.0, 1.2), _sweep, holding)

@@ -27,6 +27,7 @@ from tenure.runtime.errors import (
 from tenure.runtime.thread_pool import ThreadPool
 from tenure.runtime.threads import DaemonThread
 from tenure.stores.connections import connecting
+from tenure.stores.invalidator import ScanInvalidator
 from tenure.stores.lookup import Target
 from tenure.stores.rules.documents import WAKE_ALL, refused
 from tenure.stores.rules.requests import (
@@ -40,7 +41,7 @@ from tenure.stores.rules.requests import (
     Take,
 )
 from tenure.stores.sender import PendingRequest, Sender
-from tenure.stores.store import RECORDS, WAITING_LIST, Read, Swap
+from tenure.stores.store import RECORDS, WAITING_LIST, Read, Store, Swap
 
 logger = logs.Logger(__name__)
 
@@ -82,6 +83,7 @@ class StoreLoop(CallLoop):
             are treated as temporary.
 
     Attributes:
+        has_index: whether the store finds due runs without scanning all job records.
         promises: the guarantees that the store last reported, or None until it is open.
         wait_queues: the ``WaitQueue`` for each key that tasks are waiting for.
         waiting: the callbacks that wake waiters on a notification, by key and waiter id.
@@ -96,6 +98,8 @@ class StoreLoop(CallLoop):
         super().__init__(env)
         self.target = target
         self.store = target.store()
+        self.has_index = type(self.store).indexed is not Store.indexed
+        self._invalidator = ScanInvalidator(self.store)
         self.sender = Sender(self, self.dispatch, self._trim, self.store.batches)
         self.promises: Promises | None = None
         self.tasks: dict[RunningTask, None] = {}
@@ -304,10 +308,12 @@ class StoreLoop(CallLoop):
                 with connecting():
                     promises = self.store.open(self._left_s(until))
                 self.update_promises(promises)
-            if self.store.batches and isinstance(requests[0], (Read, Swap)):
-                answers = self.store.many(cast("list[Read | Swap]", requests), self._left_s(until))
-            else:
-                answers = [self._execute(requests[0], self._left_s(until))]
+            left_s = self._left_s(until)
+            with contextlib.nullcontext() if self.has_index else self._invalidator.sending(requests, left_s):
+                if self.store.batches and isinstance(requests[0], (Read, Swap)):
+                    answers = self.store.many(cast("list[Read | Swap]", requests), left_s)
+                else:
+                    answers = [self._execute(requests[0], left_s)]
             self._accepted = True
         except Exception as error:
             explained = self._translate_error(error)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import os
 import threading
 from abc import ABC, abstractmethod
 from collections import deque
@@ -16,6 +17,7 @@ from typing import Final, Literal, NamedTuple
 
 from tenure.core.backend import Outbox
 from tenure.core.index import INDEXED_PREFIX, Position, QueueSize, Want
+from tenure.core.limits import CLOCK_DRIFT
 from tenure.core.promises import Promises
 from tenure.runtime.env import boot_clock
 from tenure.runtime.errors import Unavailable, UsageError
@@ -29,6 +31,14 @@ SCAN_KEPT_S: Final = 60.0
 """A store without an index forgets a scan that it has neither continued nor used for this long."""
 LISTINGS_KEPT: Final = 16
 """How many concurrent listings such a store can continue without scanning again."""
+SCAN_MARK: Final = "scanned"
+"""The key of the document that exists for as long as no job record has been written. See ``_ScanMark``."""
+MARK_CHECK_S: Final = 0.5
+"""A writer that has removed that document, or found none, need not look again for this long."""
+MARKED_FROM: Final = 100
+"""Fewer job records than this are scanned for every call."""
+RESCANNED_PER_S: Final = 25
+"""Without any writes, a scan is repeated so rarely that it reads this many records a second on average."""
 RECORDS: Final = "r/"
 """Prefix for the keys of records."""
 FIRST_EPOCH: Final = "first:"
@@ -273,8 +283,9 @@ class Store(ABC):
         it changes no version, and it may be lost.
 
         By default, ``take``, ``indexed`` and ``queue_sizes`` scan all job records, and other processes do not see the
-        reservations. If a scan needs more than half of ``timeout``, they answer from the previous one. For large
-        volumes, index ``Document.position`` in ``swap`` and override all three.
+        reservations. If a scan needs more than half of ``timeout``, they answer from the previous one. They also do
+        so if there are many records, and tenure has not written any since. For large volumes, index
+        ``Document.position`` in ``swap`` and override all three.
         """
         with self.__scanner.updated(self, timeout) as (index, found):
             answers = [index.take(want, boot_clock()) for want in wants]
@@ -368,6 +379,35 @@ class Store(ABC):
         """
 
 
+class _ScanMark:
+    """Tells whether a job record has been written since a scan, with one read however many records there are.
+
+    A reader creates the document ``SCAN_MARK`` with a random value, and ``ScanInvalidator`` deletes it after a write.
+    A writer can die in between, so a scan is still repeated from time to time.
+    """
+
+    def __init__(self) -> None:
+        self._mark: tuple[bytes, str] | None = None
+        self._first_seen = 0.0
+
+    def current(self, store: Store, timeout: float) -> tuple[bytes, str] | None:
+        """Return a value that changes after any write from now on, or None if there is none yet."""
+        until = boot_clock() + timeout
+        seen = store.read(SCAN_MARK, timeout)
+        if seen.value is None and (left_s := until - boot_clock()) > 0:
+            id = os.urandom(8).hex()
+            # A store that is full, or an account that may only read, has to do without.
+            with contextlib.suppress(Exception):
+                _, seen = store.swap(SCAN_MARK, None, Document(id, f'{{"id":"{id}"}}'.encode(), durable=False), left_s)
+        mark = None if seen.value is None else (seen.value, seen.epoch)
+        if mark != self._mark:
+            self._mark = mark
+            self._first_seen = boot_clock()
+        # Until then, a writer may rely on a check from before the mark was created.
+        is_known_to_writers = boot_clock() - self._first_seen > MARK_CHECK_S * (1 + CLOCK_DRIFT)
+        return mark if is_known_to_writers else None
+
+
 class _IndexScanner:
     """The index of a store that has none. A slow scan is spread over several calls, which get the previous result.
 
@@ -385,6 +425,11 @@ class _IndexScanner:
         self._partial: dict[str, Seen] = {}
         self._cursor: object | None = None
         self._used_at = -math.inf
+        self._mark = _ScanMark()
+        # The marks from before the scan that is in progress, and from before the complete one.
+        self._partial_mark: object | None = None
+        self._complete_mark: object | None = None
+        self._rescan_at = -math.inf
 
     @contextlib.contextmanager
     def updated(
@@ -404,7 +449,7 @@ class _IndexScanner:
                 self._used_at = began
                 current = None
             else:
-                current = self._scan(store, began, timeout)
+                current = self._scan_if_changed(store, began, timeout)
             if self._complete is None:
                 raise Unavailable(
                     f"this store has no index, and the scan of its job records has only reached {len(self._partial)}",
@@ -414,11 +459,24 @@ class _IndexScanner:
         finally:
             self._lock.release()
 
-    def _scan(self, store: Store, began: float, timeout: float) -> dict[str, Seen] | None:
+    def _scan_if_changed(self, store: Store, began: float, timeout: float) -> dict[str, Seen] | None:
+        is_large = len(self._complete or ()) >= MARKED_FROM
+        left_s = began + timeout - boot_clock()
+        mark = self._mark.current(store, left_s / 2) if is_large and left_s > 0 else None
+        if mark is None or mark != self._complete_mark or began >= self._rescan_at:
+            return self._scan(store, began, timeout, mark)
+        self._partial = {}
+        self._cursor = None
+        self._used_at = began
+        return None
+
+    def _scan(self, store: Store, began: float, timeout: float, mark: object | None) -> dict[str, Seen] | None:
         """Scan for up to half of the timeout. Return the documents if all of them were read in this call."""
         is_current = False
         while (left_s := began + timeout - boot_clock()) > 0:
-            is_current = is_current or self._cursor is None
+            if self._cursor is None:
+                is_current = True
+                self._partial_mark = mark
             page, self._cursor = store.scan(RECORDS + INDEXED_PREFIX, self._cursor, left_s)
             self._partial.update(page)
             self._used_at = boot_clock()
@@ -435,6 +493,8 @@ class _IndexScanner:
         if len({seen.epoch for seen in found.values()}) > 1:
             raise Unavailable("the store crashed, failed over or was restored during the call")
         self._index.update({key: seen.value or b"" for key, seen in found.items()})
+        self._complete_mark = self._partial_mark
+        self._rescan_at = boot_clock() + len(found) / RESCANNED_PER_S
         # Later calls must not report this scan's time and epoch as the current ones.
         self._complete = {key: Seen(seen.value, seen.version, None) for key, seen in found.items()}
         return found
