@@ -15,7 +15,7 @@ import yaml  # type: ignore[import-untyped]
 
 import tenure
 from tenure.errors import AuthenticationError
-from tenure.stores import lookup
+from tenure.stores import Document, lookup
 from tests.stores.support_accounts import check_leases_and_jobs, printed_setup
 from tests.stores.support_clocks import Machine, check_one_holder
 from tests.stores.support_etcd import Etcd
@@ -197,3 +197,24 @@ def test_wrong_token_and_broken_kubeconfig_are_reported_without_the_token(server
     assert "401" in connection_error(url, AuthenticationError)
     (tmp_path / "config").write_text(f"token: [{PASSWORD}")
     assert "no cluster is configured" in connection_error(url, tenure.UsageError)
+
+
+@pytest.mark.shows("V46")
+def test_scan_for_controls_fetches_no_runs(server: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    def request(*arguments: Any) -> Any:
+        reply = real_request(*arguments)
+        fetched.append(len(reply.body["items"]))
+        return reply
+
+    fetched: list[int] = []
+    store: Any = lookup.find(server.url, "labels").store()
+    with contextlib.closing(store):
+        store.open(10.0)
+        for key in ("r/job/control/a", "r/job/run/a/1", "r/job/run/a/2"):
+            store.swap(key, None, Document("1", b"{}"), 10.0)
+        real_request = store._request
+        monkeypatch.setattr(store, "_request", request)
+        found = [
+            len(store.scan(prefix, None, 10.0)[0]) for prefix in ("r/job/control/", "r/job/r", "r/job/run/a/1", "")
+        ]
+    assert (found, fetched[0]) == ([1, 2, 1, 3], 1)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import socket
 import subprocess
@@ -9,11 +10,13 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
 import tenure
 from tenure.errors import AuthenticationError
+from tenure.stores import Document, lookup
 from tests.stores.support_kills import check_leader_failover
 from tests.stores.support_providers import PASSWORD, ServerContract, certificates, connection_error, take_and_release
 from tests.stores.support_servers import Server, running_together
@@ -102,3 +105,20 @@ def test_cluster_of_three_survives_the_loss_of_its_leader(tmp_path: Path) -> Non
         check_leader_failover(
             members, lambda member: "Mode: leader" in member.execute(), "zookeeper://{}".format, tmp_path
         )
+
+
+@pytest.mark.shows("V46")
+def test_scan_fetches_the_names_only_after_they_have_changed(server: Any) -> None:
+    from kazoo.client import KazooClient
+
+    target = lookup.find(server.url, "names")
+    listing = mock.patch.object(
+        KazooClient, "get_children_async", autospec=True, side_effect=KazooClient.get_children_async
+    )
+    with contextlib.closing(target.store()) as reader, contextlib.closing(target.store()) as writer, listing as listed:
+        writer.open(10.0)
+        for old, new in [(None, "1" * 16), ("1" * 16, "2" * 16), ("2" * 16, None)]:
+            assert writer.swap("r/a", old, Document(new, b"{}") if new else None, 10.0)[0]
+            for _ in range(2):
+                assert [seen.version for seen in reader.scan("r/", None, 10.0)[0].values()] == ([new] if new else [])
+        assert listed.call_count == 2

@@ -16,12 +16,13 @@ import time
 from typing import Any, Final
 from urllib.parse import urlencode
 
+from tenure.core.limits import JOB_CONTROLS
 from tenure.core.promises import Promises
 from tenure.runtime.errors import AuthenticationError, Unavailable, UsageError
 from tenure.runtime.extras import extra
 from tenure.runtime.threads import call_user_code
 from tenure.stores.providers._urls import parts
-from tenure.stores.store import Document, Seen, Store
+from tenure.stores.store import RECORDS, Document, Seen, Store
 
 with extra("kubernetes"):
     from kubernetes.client import Configuration
@@ -33,6 +34,9 @@ with extra("kubernetes"):
 
 SERVICE_ACCOUNT = "/var/run/secrets/kubernetes.io/serviceaccount"
 PAGE: Final = 250
+# Workers keep scanning these few records. The API server leaves out the documents that have the label below.
+_CONTROLS: Final = RECORDS + JOB_CONTROLS
+_NOT_A_CONTROL: Final = "tenure/not-a-control"
 ROLE: Final = """\
 apiVersion: v1
 kind: ServiceAccount
@@ -165,6 +169,12 @@ class KubernetesStore(Store):
         kind, slash, _ = key.partition("/")
         return {"tenure/namespace": _slug(self.namespace), **({"tenure/kind": _slug(kind)} if slash else {})}
 
+    def _selector(self, prefix: str) -> str:
+        terms = [f"{label}={value}" for label, value in self._labels(prefix).items()]
+        if prefix.startswith(_CONTROLS):
+            terms.append(f"!{_NOT_A_CONTROL}")
+        return ",".join(terms)
+
     def _request(self, method: str, path: str, body: object, timeout: float) -> Reply:
         """Send a request, and raise unless the response is a success, a conflict or a missing Lease."""
         assert self._server is not None
@@ -210,8 +220,9 @@ class KubernetesStore(Store):
             reply = self._request("DELETE", f"/{name}", {"preconditions": expected}, timeout)
         else:
             annotations = {"tenure/key": key, "tenure/document": new.value.decode()}
+            labels = self._labels(key) | ({} if key.startswith(_CONTROLS) else {_NOT_A_CONTROL: "true"})
             lease = {
-                "metadata": {"name": name, "labels": self._labels(key), "annotations": annotations, **expected},
+                "metadata": {"name": name, "labels": labels, "annotations": annotations, **expected},
                 "spec": {"holderIdentity": new.holder},
             }
             reply = (
@@ -224,7 +235,7 @@ class KubernetesStore(Store):
         return True, Seen(None, None, reply.now) if new is None else _seen(reply.body, reply.now)
 
     def scan(self, prefix: str, cursor: object | None, timeout: float) -> tuple[dict[str, Seen], object | None]:
-        selector = ",".join(f"{label}={value}" for label, value in self._labels(prefix).items())
+        selector = self._selector(prefix)
         page = self._request(
             "GET", "?" + urlencode({"labelSelector": selector, "limit": PAGE, "continue": cursor or ""}), None, timeout
         ).body

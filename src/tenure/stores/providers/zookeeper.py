@@ -69,6 +69,10 @@ def _seen(data: bytes | None, now: float | None) -> Seen:
     return Seen(data[ID_BYTES:], data[:ID_BYTES].decode(errors="replace"), now)
 
 
+def _children_version(status: Any) -> object:
+    return status.ctime, status.pzxid, status.cversion
+
+
 class ZookeeperStore(Store):
     """Stores each document in one persistent znode."""
 
@@ -92,6 +96,7 @@ class ZookeeperStore(Store):
             self._arguments["default_acl"] = [make_digest_acl(found.user, found.password, all=True)]
         self._parent = f"/{found.path or 'tenure'}/{namespace}"
         self._connections: Connections[Any] = Connections(self._connect, _disconnect)
+        self._listing: tuple[object, list[str]] = (None, [])
 
     def _connect(self, timeout: float) -> Any:
         client = KazooClient(
@@ -118,13 +123,21 @@ class ZookeeperStore(Store):
     def _path(self, key: str) -> str:
         return f"{self._parent}/~{key.replace('/', '~')}"
 
-    def _catch_up(self, client: Any, timeout: float) -> float:
-        """Make a dummy write, so that the following reads are not stale on a follower. Return the leader's time."""
+    def _catch_up(self, client: Any, timeout: float) -> Any:
+        """Make a dummy write, so that the following reads are not stale on a follower. Return the parent's status."""
         try:
-            return float(client.set_async(self._parent, b"").get(timeout=timeout).mtime / 1000)
+            return client.set_async(self._parent, b"").get(timeout=timeout)
         except NoNodeError:
             client.ensure_path_async(self._parent).get(timeout=timeout)
             return self._catch_up(client, timeout)
+
+    def _children(self, client: Any, parent: Any, timeout: float) -> list[str]:
+        """Return the names of all documents. They are only fetched again after one has been created or deleted."""
+        version, children = self._listing
+        if version != _children_version(parent):
+            children, listed = client.get_children_async(self._parent, include_data=True).get(timeout=timeout)
+            self._listing = (_children_version(listed), children)
+        return children
 
     def open(self, timeout: float) -> Promises:
         self.read("root", timeout)
@@ -132,7 +145,7 @@ class ZookeeperStore(Store):
 
     def read(self, key: str, timeout: float) -> Seen:
         with self._client(timeout) as client:
-            now = self._catch_up(client, timeout)
+            now = self._catch_up(client, timeout).mtime / 1000
             try:
                 data, _ = client.get_async(self._path(key)).get(timeout=timeout)
             except NoNodeError:
@@ -164,14 +177,11 @@ class ZookeeperStore(Store):
     def scan(self, prefix: str, cursor: object | None, timeout: float) -> tuple[dict[str, Seen], object | None]:
         """Return one page of documents. The cursor is the list of remaining keys."""
         with self._client(timeout) as client:
-            self._catch_up(client, timeout)
+            parent = self._catch_up(client, timeout)
             if not isinstance(cursor, list):
-                children = client.get_children_async(self._parent).get(timeout=timeout)
-                cursor = sorted(
-                    child[1:].replace("~", "/")
-                    for child in children
-                    if child.startswith("~" + prefix.replace("/", "~"))
-                )
+                start = "~" + prefix.replace("/", "~")
+                children = self._children(client, parent, timeout)
+                cursor = sorted(child[1:].replace("~", "/") for child in children if child.startswith(start))
             found = {}
             for key, reply in [(key, client.get_async(self._path(key))) for key in cursor[:PAGE]]:
                 with contextlib.suppress(NoNodeError):
