@@ -55,6 +55,7 @@ CASES = {
     "steps_in_transaction": Case(10, "steps in a run, with connection="),
     "history": Case(200, "past runs and as many delayed: listings, dashboard, command line and an idle worker"),
     "simulated": Case(10, "minutes under FakeCoordinator and JobDriver", IN_MEMORY),
+    "simulated_hours": Case(1, "hours in one advance of a FakeCoordinator, with hourly work", IN_MEMORY),
 }
 
 DESCRIPTION = """\

@@ -335,3 +335,22 @@ def simulated(trial: Trial) -> None:
         with JobDriver(empty_job(coordinator)) as driver, trial.measure("JobDriver.run", trial.size, "run"):
             for number in range(trial.size):
                 driver.run(number, number)
+
+
+def simulated_hours(trial: Trial) -> None:
+    """Simulate ``size`` hours in which a service does little more than renew its lease and poll."""
+    from tenure.testing import FakeCoordinator
+
+    def measure(title: str, define: Callable[[FakeCoordinator], Any]) -> None:
+        calls.clear()
+        with FakeCoordinator() as fake, define(fake):
+            while not calls:
+                fake.clock.advance(60)
+                time.sleep(POLL_S)
+            with trial.measure(f"FakeCoordinator, {title}", trial.size, "hour"):
+                fake.clock.advance(HOUR_S * trial.size)
+        assert len(calls) >= trial.size, f"{title} ran only {len(calls)} times"
+
+    calls: list[object] = []
+    measure("an hourly leader", lambda fake: tenure.leader(fake, "poller", pause=HOUR_S)(lambda: calls.append(None)))
+    measure("an hourly schedule", lambda fake: tenure.scheduled(fake, "report", every=HOUR_S)(calls.append))
