@@ -73,13 +73,10 @@ class Dispatcher(CallLoop, LinkOwner):
         newest_number: the highest token or record version that this client has seen.
         on_dial_failed: called after each failed connection attempt.
         pings_when_idle: whether to keep pinging a healthy connection while leases are held but no request is pending.
-        trusts_link: whether the node cannot fall silent, and this process cannot be paused, as with a node in memory on
-            a manual clock. The client then pings only while it is in a wait queue, where the node expects that.
     """
 
     listeners: Sequence[LinkListener]
     pings_when_idle = True
-    trusts_link = False
 
     def __init__(self, env: Env, connector: Connector, hello: Hello) -> None:
         super().__init__(env)
@@ -390,9 +387,6 @@ class Dispatcher(CallLoop, LinkOwner):
         self._env.call_soon(self.catch_up)
 
     def needs_link(self) -> bool:
-        connection = self.link.connection
-        if self.trusts_link and self.link.leading and connection is not None:
-            return connection.has_queued_acquire
         return bool(self._live or ((self.held or self.subscribers) and (self.pings_when_idle or not self.link.leading)))
 
     def expects_answer(self) -> bool:

@@ -146,8 +146,9 @@ class FakeCoordinator(Coordinator):
                 role="admin",
                 shutdown=_Shutdown,
             )
-            # Advancing the clock by a day would otherwise check the in-memory connection 300,000 times.
-            client.dispatcher.trusts_link = not real_time
+            # An in-memory connection needs no keepalive pings, and advancing the clock by a day would fire 300,000 of
+            # them.
+            client.dispatcher.pings_when_idle = real_time
             client.has_manual_clock = not real_time
             super().__init__(client)
             self._raft = client

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import heapq
 import itertools
-import queue
 import threading
 from collections import deque
 from collections.abc import Callable
@@ -19,8 +18,6 @@ from tenure.core.limits import WAIT_MAX_S
 from tenure.runtime.env import Timer, boot_clock
 from tenure.runtime.errors import UsageError
 from tenure.runtime.io_thread import IoThread
-from tenure.runtime.threads import SimpleQueue
-from tenure.runtime.waiters import ALIVE_CHECK_S, reap_closed_loops
 
 START_S: Final = 1000.0
 # If the loop is still busy after this many iterations without time passing, stop waiting for it to become idle.
@@ -179,48 +176,22 @@ class ManualEnv(RealEnv):
         """Block until the loop has run everything that is due, and return the next timer's due time or infinity."""
         if self.io is None or not self.io.alive or self._uses_real_time:
             return float("inf")
-        # This runs once for each timer, and a task with a ``concurrent.futures.Future`` would cost more than the timer.
-        results: SimpleQueue[float | BaseException] = SimpleQueue()
-        self.io.call(self._run_until_idle, results, 0, 0)
-        while True:
-            try:
-                result = results.get(timeout=ALIVE_CHECK_S)
-            except queue.Empty:
-                if not self.io.alive:
-                    return float("inf")
-            else:
-                if isinstance(result, BaseException):
-                    raise result
-                return result
+        return self.io.run(self._settled())
 
-    def _run_until_idle(self, results: SimpleQueue[float | BaseException], iteration: int, quiet: int) -> None:
-        """Run once in each iteration of the loop. ``quiet`` counts the preceding iterations that had nothing to do."""
-        try:
-            if iteration == 0:
-                # A real client does this when it checks its connection.
-                reap_closed_loops()
-            has_fired = self._fire_due_timers()
-        except BaseException as error:
-            results.put(error)
-            return
-        # Pending asyncio tasks cannot be counted like callbacks, because they may be waiting for anything. Instead,
-        # require a few idle iterations, which gives a runnable task time to schedule a callback.
-        quiet = 0 if has_fired or self._pending or iteration == 0 else quiet + 1
-        if quiet < QUIET_ITERATIONS and iteration < ITERATIONS_MAX:
-            self._loop.call_soon(self._run_until_idle, results, iteration + 1, quiet)
-        else:
-            results.put(self._next_due())
-
-    def _fire_due_timers(self) -> bool:
-        """Return whether any timer was due."""
-        now = self.clock()
-        has_fired = False
-        while self._timers and self._timers[0][0] <= now:
-            heapq.heappop(self._timers)[2].fire()
-            has_fired = True
-        return has_fired
-
-    def _next_due(self) -> float:
+    async def _settled(self) -> float:
+        quiet = 0
+        for _ in range(ITERATIONS_MAX):
+            now = self.clock()
+            while self._timers and self._timers[0][0] <= now:
+                heapq.heappop(self._timers)[2].fire()
+                quiet = 0
+            # A user's test may have patched the name ``asyncio.sleep``.
+            await asyncio.tasks.sleep(0)
+            # Pending asyncio tasks cannot be counted like callbacks, because they may be waiting for anything. Instead,
+            # require a few idle iterations, which gives a runnable task time to schedule a callback.
+            quiet = 0 if self._pending else quiet + 1
+            if quiet >= QUIET_ITERATIONS:
+                break
         while self._timers and self._timers[0][2].cancelled:
             heapq.heappop(self._timers)
         return self._timers[0][0] if self._timers else float("inf")
