@@ -436,11 +436,15 @@ def test_migration_that_is_applied_by_hand_is_noticed_while_a_group_forms(
 ) -> None:
     monkeypatch.setattr(type(tenure_fake._backend), "default_timeout_s", lambda self: DAY_S)
     began = tenure_fake.clock.now()
-    marker: list[bool] = []
-    background.migration("v2", is_applied=lambda: marker)(lambda: pytest.fail("it has no lease"))
+    checks_while_waiting: list[bool] = []
+
+    def is_applied() -> bool:
+        checks_while_waiting.append("the backend is unavailable" in caplog.text)
+        return sum(checks_while_waiting) > 1
+
+    background.migration("v2", is_applied=is_applied)(lambda: pytest.fail("it has no lease"))
     with tenure_fake.outage(), serving(background):
-        as_time_passes(tenure_fake, lambda: "the backend is unavailable" in caplog.text)
-        marker.append(True)
+        as_time_passes(tenure_fake, lambda: any(checks_while_waiting))
         as_time_passes(tenure_fake, lambda: not background.coordinator._backends.is_starting)
     assert tenure_fake.clock.now() < began + DAY_S
 
