@@ -112,9 +112,9 @@ def test_rules_and_dashboard_use_metrics_that_exist() -> None:
         f"{name}_{part}" for name in HISTOGRAMS for part in ("count", "sum", "bucket")
     }
     pytest.importorskip("starlette")
-    from tenure.web.responses import gauges
+    from tenure.web.responses import GAUGES
 
-    of_jobs = set(re.findall(r"# TYPE tenure_(\w+)", gauges([])))
+    of_jobs = {*GAUGES, "jobs_readable"}
     of_workers = {*(f"{name}_total" for name in COUNTERS), *HISTOGRAMS}
     assert of_jobs == set(re.findall(r"^\| `tenure_(jobs?_\w+)", read("docs/monitoring.md"), re.MULTILINE)) - of_workers
     served |= {*of_jobs, "problems", "health_checked", "leader_last_success_timestamp_seconds"}

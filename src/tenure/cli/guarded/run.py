@@ -75,7 +75,7 @@ standby.
 
 To notice a COMMAND that hangs, pass --health-cmd. The check runs only where COMMAND runs, and not
 while COMMAND is stopping. After --health-retries failed checks in a row, COMMAND is stopped, and
-has failed. The options have the names of 'docker run', but take seconds without a unit.
+has failed. The options have the names of 'docker run'.
 
 With --strategy, the best standby takes over, instead of the first. With --preempt-after, COMMAND
 also moves to a better replica when that has been waiting for so long.
