@@ -35,6 +35,8 @@ FOUND = {
     "a key leaves a broken replica whose workers restart between two slow errors": ("elections", "mixed", 182045414),
     "health stays red between a blocked event loop and the next hang": ("elections", "supervisor", 306050536),
     "a healthy process keeps a key for which hung workers had queued": ("elections", "supervisor", 435108215),
+    "one heartbeat between a hang and a crash does not turn health green": ("elections", "ranked", 819658805),
+    "one heartbeat between two hangs does not turn health green": ("elections", "ranked", 663040006),
 }
 
 
