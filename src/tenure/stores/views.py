@@ -161,9 +161,6 @@ class Views:
         periods: dict[int, LeasePeriod] = {}
         for event in events(body):
             token = event.token
-            if not token:
-                # This slot was that of a rate limit's call, of which only the time was kept.
-                continue
             kind = event.kind
             at = event.at
             period = periods.get(token) or LeasePeriod(

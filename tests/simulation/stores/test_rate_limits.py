@@ -87,7 +87,7 @@ def test_call_is_one_small_write(callers: Callers, at_most: int) -> None:
     limit = tenure.aio.Limit(coordinator, "api", at_most, per=3600, wait_time=0)
     callers.complete(process.spawn(fill()))
     assert len(callers.written) == at_most
-    assert max(callers.written) < 4000
+    assert max(callers.written) < 4500
     # The other requests read the store's clock.
     assert callers.requests < at_most + 30
     process, coordinator = callers.connect("new")
@@ -100,7 +100,7 @@ def test_callers_that_have_to_wait_write_little(callers: Callers) -> None:
     callers.keep_calling("a-usual-host-name:12345", 4, 0.0, at_most=20, per=1)
     callers.run_until(10)
     assert len(callers.calls) >= 180
-    assert sum(callers.written) / len(callers.calls) < 4000
+    assert sum(callers.written) / len(callers.calls) < 5000
 
 
 @pytest.mark.parametrize("at_most", [1, 3, 10])
@@ -141,6 +141,48 @@ def test_call_whose_response_is_lost_takes_one_slot(callers: Callers, at_most: i
         callers.loses_responses = 1
         assert callers.complete(process.spawn(callers.call(limit)))
     assert not callers.complete(process.spawn(callers.call(limit)))
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("slow_writes", [1, 3, 100])
+def test_period_of_a_call_begins_after_a_slow_write(callers: Callers, slow_writes: int) -> None:
+    def send_slowly(process: Any, requests: list[Any], answer: Any) -> None:
+        is_write = any(isinstance(each, Swap) and each.key == "n/api" for each in requests)
+        delay_s = delays.pop() if is_write and process.name == "slow" and delays else 0
+        callers.timeline.at(delay_s, send, process, requests, answer)
+
+    send, delays = callers.server.send, [2.0] * slow_writes
+    callers.server.send = send_slowly
+    for name in ("slow", "next"):
+        process, coordinator = callers.connect(name)
+        assert callers.complete(process.spawn(callers.call(tenure.aio.Limit(coordinator, "api", 1, per=3))))
+    (_, first, _), (_, second, _) = callers.calls
+    # If its release is slow too, the first call's lease expires after the period, as any lease would.
+    assert second - first > (3 * 0.99 if slow_writes < 100 else 3 - 2.0)
+
+
+@pytest.mark.quick
+def test_watch_sees_every_call_of_a_lightly_used_limit(callers: Callers) -> None:
+    async def watch_bursts() -> list[Any]:
+        async def collect() -> None:
+            async for event in watch:
+                events.append(event)
+
+        events: list[Any] = []
+        async with await coordinator.watch("") as watch:
+            collecting = asyncio.create_task(collect())
+            for calls in (6, 6, 1):
+                for _ in range(calls):
+                    assert await callers.call(limit)
+                await asyncio.sleep(10)
+            collecting.cancel()
+        return events
+
+    process, coordinator = callers.connect("a")
+    limit = tenure.aio.Limit(coordinator, "api", 20, per=2)
+    events = callers.complete(process.spawn(watch_bursts()))
+    assert sum(getattr(each, "kind", "") == "granted" for each in events) == 13
+    assert all(each.token for each in events)
 
 
 @pytest.mark.quick

@@ -12,7 +12,7 @@ from tenure.core.values import Outcome
 from tenure.stores.rules import waiters
 from tenure.stores.rules.bodies import NameBody, StoredEvent, StoredWaiter
 from tenure.stores.rules.calls import call_stamp
-from tenure.stores.rules.documents import WAKE_ALL, Blocked, Draft
+from tenure.stores.rules.documents import SLACK_S, WAKE_ALL, Blocked, Draft
 from tenure.stores.rules.holders import Stamp, StoredHolder
 from tenure.stores.rules.leases import Hold, LeaseRules
 from tenure.stores.rules.names import GROWTH_MAX_BYTES, NAMES, check_room, holder, update
@@ -21,6 +21,9 @@ from tenure.stores.rules.requests import EndTransactions, Rule
 # A grant is withdrawn if the store takes longer than this to confirm it. During such a delay, the document may have
 # been created, used and deleted again, so the grant's fencing token could be too low.
 CONFIRM_S: Final = 60.0
+# The period of a rate limit's call is stamped before the write, and other processes allow only ``SLACK_S`` for the time
+# until the call begins. After a slower write, the call takes an ordinary lease, whose release begins the period.
+CALL_CONFIRM_S: Final = SLACK_S / 2
 # A waiter polls this long after the holder's renewal is due, but leaves at least ``POLL_GAP_S`` between polls.
 RENEWAL_LAG_S: Final = 0.03
 POLL_GAP_S: Final = 0.1
@@ -99,11 +102,15 @@ class GrantRules:
                 request.tokens.clear()
                 request.queued = wait
             return entry if done.epoch == epoch else Refusal("again")
-        if not self._is_valid_grant(request, entry, done.epoch):
+        is_valid = self._is_valid_grant(request, entry, done.epoch)
+        if is_valid and entry.ended and clock() - request.tokens[entry.token][0] > CALL_CONFIRM_S:
+            is_valid = False
+            request.spec = request.spec._replace(ends_at_once=False)
+        if not is_valid:
             yield from self.withdraw(request)
             return Refusal("again")
         if entry.ended:
-            # The call only starts now, however long the write took.
+            # The call only starts now.
             self._documents.time_from_now(entry.stamp)
         end = done.began + request.spec.lease_ms / 1000
         hold = Hold(request.name, entry, clock(), end, self._rules.deadline(done, end), done.epoch)

@@ -10,7 +10,6 @@ from tenure.core.arguments import read_metadata
 from tenure.core.values import EventKind, version_in
 from tenure.runtime.errors import ProtocolError, Unavailable
 from tenure.stores.rules.bodies import FormerHolder, NameBody, RecordBody, StoredEvent, Unsettled, decode
-from tenure.stores.rules.calls import is_call
 from tenure.stores.rules.contention import PAUSE_MAX_S
 from tenure.stores.rules.documents import Changed, Documents, Draft, refused
 from tenure.stores.rules.holders import Stamp, StoredHolder
@@ -19,8 +18,6 @@ from tenure.stores.store import RECORDS, Seen
 
 NAMES: Final = "n/"
 EVENTS_KEPT: Final = 16
-# A rate limit keeps fewer, because they would be most of what it writes for each call.
-CALL_EVENTS_KEPT: Final = 10
 # Once a document exceeds ``GROWTH_MAX_BYTES``, new holders are rejected. Once it exceeds
 # ``NOTES_MAX_BYTES``, so are new waiters and record writes. The remaining space is reserved for edits that must never
 # fail: renewals, releases, revocations and expirations.
@@ -88,7 +85,7 @@ class Names:
             # Use the time at which the lease expired, because that may have gone unnoticed for a long time.
             at = max(body.at, min(at, entry.stamp.store))
         event = StoredEvent(number, kind, at, entry.slot, entry.token, reason, version, entry.node)
-        while len(body.events) >= (CALL_EVENTS_KEPT if is_call(entry) else EVENTS_KEPT):
+        if len(body.events) >= EVENTS_KEPT:
             body.dropped_event = int(body.events[0].partition(" ")[0])
             body.events = body.events[1:]
         body.events += (event.line(),)
@@ -119,7 +116,9 @@ class Names:
         for entry in body.holders:
             if entry.id != spare and self._documents.lease_left(entry) <= 0:
                 self.drop(body, entry)
-                self.add_event(body, "vacated" if entry.ended else "expired", entry)
+                # Of a rate limit's earlier calls, only the times are known.
+                if entry.token:
+                    self.add_event(body, "vacated" if entry.ended else "expired", entry)
 
     # Operations that make requests to the store.
 
