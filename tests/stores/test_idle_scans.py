@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import json
 from collections.abc import Iterator
 from typing import Any
@@ -13,7 +14,7 @@ from tenure.core.index import Position
 from tenure.jobs import Run
 from tenure.stores import Document, Seen, Store, lookup
 from tenure.stores.providers.memory import MemoryStore
-from tenure.stores.store import MARK_CHECK_S, MARKED_FROM, RESCANNED_PER_S, SCAN_MARK
+from tenure.stores.store import MARK_CHECK_S, MARKED_FROM, RESCAN_MAX_S, RESCANNED_PER_S, SCAN_MARK
 from tests.stores.support_index import TIMEOUT_S, call, put
 from tests.stores.support_memory import url as url
 from tests.support import eventually
@@ -125,13 +126,22 @@ def test_busy_writer_rarely_looks_for_the_mark(writer: tenure.Coordinator) -> No
     assert Unindexed.mark_reads == 5
 
 
-@pytest.mark.parametrize("finished", [MARKED_FROM - 1, 1000])
+@pytest.mark.parametrize("finished", [MARKED_FROM - 1, 1000, 8000])
 def test_write_of_a_killed_process_is_found(url: str, reader: tenure.Coordinator, finished: int) -> None:
     write_silently(url, "finished", finished)
     poll(reader, 2)
     write_silently(url, "ready", 1)
-    poll(reader, 0 if finished < MARKED_FROM else finished / RESCANNED_PER_S)
+    poll(reader, 0 if finished < MARKED_FROM else min(finished / RESCANNED_PER_S, RESCAN_MAX_S))
     assert ready(reader) == 1
+
+
+def test_adapter_that_wraps_the_default_index_lists_every_write(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Unindexed, "indexed", functools.partialmethod(Store.indexed))
+    write_silently(url, "finished", MARKED_FROM)
+    with tenure.connect(url, timeout=TIMEOUT_S) as coordinator:
+        poll(coordinator, 2)
+        put(coordinator, "job/new", Position("ready", 1))
+        assert ready(coordinator) == 1
 
 
 def test_write_whose_response_is_lost_is_listed_at_once(

@@ -100,6 +100,7 @@ class StoreLoop(CallLoop):
         self.store = target.store()
         self.has_index = type(self.store).indexed is not Store.indexed
         self._invalidator = ScanInvalidator(self.store)
+        self.store._has_invalidator = not self.has_index
         self.sender = Sender(self, self.dispatch, self._trim, self.store.batches)
         self.promises: Promises | None = None
         self.tasks: dict[RunningTask, None] = {}

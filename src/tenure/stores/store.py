@@ -39,6 +39,8 @@ MARKED_FROM: Final = 100
 """Fewer job records than this are scanned for every call."""
 RESCANNED_PER_S: Final = 25
 """Without any writes, a scan is repeated so rarely that it reads this many records a second on average."""
+RESCAN_MAX_S: Final = 300.0
+"""It is repeated after this long at the latest, which is before a run that it has missed counts as overdue."""
 RECORDS: Final = "r/"
 """Prefix for the keys of records."""
 FIRST_EPOCH: Final = "first:"
@@ -214,6 +216,9 @@ class Store(ABC):
             concurrent calls than this, including ``listen``. If your client library has its own pool, pass the limit to
             it.
     """
+
+    # Set by the ``StoreLoop`` whose writes delete ``SCAN_MARK``. Nobody else may rely on that document.
+    _has_invalidator = False
 
     clock_step: float = 0.0
     clock_source: ClockSource = "database"
@@ -460,9 +465,9 @@ class _IndexScanner:
             self._lock.release()
 
     def _scan_if_changed(self, store: Store, began: float, timeout: float) -> dict[str, Seen] | None:
-        is_large = len(self._complete or ()) >= MARKED_FROM
+        may_reuse = store._has_invalidator and len(self._complete or ()) >= MARKED_FROM
         left_s = began + timeout - boot_clock()
-        mark = self._mark.current(store, left_s / 2) if is_large and left_s > 0 else None
+        mark = self._mark.current(store, left_s / 2) if may_reuse and left_s > 0 else None
         if mark is None or mark != self._complete_mark or began >= self._rescan_at:
             return self._scan(store, began, timeout, mark)
         self._partial = {}
@@ -494,7 +499,7 @@ class _IndexScanner:
             raise Unavailable("the store crashed, failed over or was restored during the call")
         self._index.update({key: seen.value or b"" for key, seen in found.items()})
         self._complete_mark = self._partial_mark
-        self._rescan_at = boot_clock() + len(found) / RESCANNED_PER_S
+        self._rescan_at = boot_clock() + min(len(found) / RESCANNED_PER_S, RESCAN_MAX_S)
         # Later calls must not report this scan's time and epoch as the current ones.
         self._complete = {key: Seen(seen.value, seen.version, None) for key, seen in found.items()}
         return found
