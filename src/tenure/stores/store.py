@@ -40,7 +40,7 @@ MARKED_FROM: Final = 100
 RESCANNED_PER_S: Final = 25
 """Without any writes, a scan is repeated so rarely that it reads this many records a second on average."""
 RESCAN_MAX_S: Final = 300.0
-"""It is repeated after this long at the latest, which is before a run that it has missed counts as overdue."""
+"""It is repeated at the latest this long after it has ended, which is half the default ``late_after`` of a job."""
 RECORDS: Final = "r/"
 """Prefix for the keys of records."""
 FIRST_EPOCH: Final = "first:"

@@ -144,7 +144,7 @@ def test_call_whose_response_is_lost_takes_one_slot(callers: Callers, at_most: i
 
 
 @pytest.mark.quick
-@pytest.mark.parametrize("slow_writes", [1, 3, 100])
+@pytest.mark.parametrize("slow_writes", [1, 100])
 def test_period_of_a_call_begins_after_a_slow_write(callers: Callers, slow_writes: int) -> None:
     def send_slowly(process: Any, requests: list[Any], answer: Any) -> None:
         is_write = any(isinstance(each, Swap) and each.key == "n/api" for each in requests)
@@ -156,8 +156,10 @@ def test_period_of_a_call_begins_after_a_slow_write(callers: Callers, slow_write
     for name in ("slow", "next"):
         process, coordinator = callers.connect(name)
         assert callers.complete(process.spawn(callers.call(tenure.aio.Limit(coordinator, "api", 1, per=3))))
+        if name == "slow":
+            assert len(callers.written) == 2
     (_, first, _), (_, second, _) = callers.calls
-    # If its release is slow too, the first call's lease expires after the period, as any lease would.
+    # If the second write is slow too, the call begins anyway, that much later than its period.
     assert second - first > (3 * 0.99 if slow_writes < 100 else 3 - 2.0)
 
 

@@ -22,7 +22,7 @@ from tenure.stores.rules.requests import EndTransactions, Rule
 # been created, used and deleted again, so the grant's fencing token could be too low.
 CONFIRM_S: Final = 60.0
 # The period of a rate limit's call is stamped before the write, and other processes allow only ``SLACK_S`` for the time
-# until the call begins. After a slower write, the call takes an ordinary lease, whose release begins the period.
+# until the call begins. After a slower write, it is stamped again, but only once, so that a slow store admits calls.
 CALL_CONFIRM_S: Final = SLACK_S / 2
 # A waiter polls this long after the holder's renewal is due, but leaves at least ``POLL_GAP_S`` between polls.
 RENEWAL_LAG_S: Final = 0.03
@@ -53,6 +53,7 @@ class Acquisition:
         queued: whether an attempt may have added this request to the queue of waiters.
         slots: the free slots that the last attempt found. That attempt tried to acquire the first one.
         blocked: the slots that were found to be blocked by a fenced transaction.
+        was_slow: an earlier attempt has admitted a rate limit's call, but took longer than ``CALL_CONFIRM_S``.
     """
 
     name: str
@@ -62,6 +63,7 @@ class Acquisition:
     queued: bool = False
     slots: list[int] = field(default_factory=list)
     blocked: set[int] = field(default_factory=set)
+    was_slow: bool = False
 
     @property
     def node(self) -> str:
@@ -102,14 +104,13 @@ class GrantRules:
                 request.tokens.clear()
                 request.queued = wait
             return entry if done.epoch == epoch else Refusal("again")
-        is_valid = self._is_valid_grant(request, entry, done.epoch)
-        if is_valid and entry.ended and clock() - request.tokens[entry.token][0] > CALL_CONFIRM_S:
-            is_valid = False
-            request.spec = request.spec._replace(ends_at_once=False)
-        if not is_valid:
+        if not self._is_valid_grant(request, entry, done.epoch):
             yield from self.withdraw(request)
             return Refusal("again")
         if entry.ended:
+            if not request.was_slow and clock() - request.tokens[entry.token][0] > CALL_CONFIRM_S:
+                request.was_slow = True
+                return Refusal("again")
             # The call only starts now.
             self._documents.time_from_now(entry.stamp)
         end = done.began + request.spec.lease_ms / 1000
@@ -179,7 +180,7 @@ class GrantRules:
             return Refusal("again")
         self._names.prune(body, spare=request.id)
         if mine := holder(body, request.id):
-            # This request already holds the lease. Either the response to an earlier attempt was lost, or
+            # This request already holds the lease. Either the response to an earlier attempt was lost or slow, or
             # ``acquire_all`` has restarted after acquiring it.
             if self._is_valid_grant(request, mine, draft.seen.epoch) and not mine.revoked:
                 mine = self._rules.with_options(mine, request.spec, draft.seen.epoch)
