@@ -15,7 +15,7 @@ import pytest
 import tenure
 import tenure.types
 from tenure.cluster.client import operations
-from tenure.cluster.replica import delay, node, replica
+from tenure.cluster.replica import delay, node, phases
 from tenure.core.values import moment
 from tenure.health import backend
 from tests.cli.support_cli import findings, run
@@ -132,7 +132,7 @@ def test_the_command_reports_a_group_that_it_cannot_reach(tmp_path: Path) -> Non
 def test_a_second_group_is_reported_until_it_stops(
     fleet: Fleet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(replica, "POLL_AGAIN_S", 0.25)
+    monkeypatch.setattr(phases, "POLL_AGAIN_S", 0.25)
     other = Fleet(tmp_path / "other")
     try:
         own, strangers = other.pool.map(Fleet.form, (fleet, other))

@@ -12,7 +12,7 @@ import pytest
 
 import tenure
 from tenure.cluster.group.messages import Offer
-from tenure.cluster.replica import replica as lifecycle
+from tenure.cluster.replica import phases
 from tenure.cluster.replica.replica import Replica
 from tenure.cluster.replica.replica_files import SUCCESSORS
 from tests.cluster.group.support import WITHIN_S, Fleet
@@ -59,7 +59,7 @@ def test_new_replicas_join_the_old_group_after_a_blue_green_switch(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch, pinned: bool
 ) -> None:
     blue = fleet.form()
-    monkeypatch.setattr(lifecycle, "FORM_AFTER_S", 2 * WITHIN_S)
+    monkeypatch.setattr(phases, "FORM_AFTER_S", 2 * WITHIN_S)
     fleet.running[blue[0]].records.put("key", b"value")
     settings = {"cluster_id": fleet.running[blue[0]].status().cluster_id} if pinned else {}
     fleet.listed.clear()
@@ -75,7 +75,7 @@ def test_blue_green_switch_forms_no_group_beside_one_without_a_quorum(
     fleet: Fleet, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     survivor, *lost = fleet.form()
-    monkeypatch.setattr(lifecycle, "FORM_AFTER_S", 2 * WITHIN_S)
+    monkeypatch.setattr(phases, "FORM_AFTER_S", 2 * WITHIN_S)
     fleet.kill(*lost)
     eventually(lambda: not fleet.running[survivor].status().has_quorum, WITHIN_S)
     fleet.listed.clear()
