@@ -105,6 +105,7 @@ class Judge:
         repeated_overruns: the same for a function with a pause, by its lease name and token, since keys that were
             acquired together share a token. It begins with a heartbeat.
         kills: when the platform killed a worker whose call had outlasted the grace period.
+        harmless_errors: when a healthy replica's call raised all the same.
         handovers: the shutdowns and step-downs. Preemptions and moves of keys are tenure's own decisions.
         stop_unset_at: for each worker and token, when the function last found that its ``stop`` was not set.
         returns_after_stop: by lease name and token, when a call with a pause completed although ``stop`` was set.
@@ -118,6 +119,7 @@ class Judge:
         self.overruns: list[tuple[float, float]] = []
         self.repeated_overruns: dict[tuple[str, int], tuple[float, float]] = {}
         self.kills: list[float] = []
+        self.harmless_errors: list[float] = []
         self.interruptions: list[Interruption] = []
         self.handovers: list[Handover] = []
         self.stop_unset_at: dict[tuple[str, int], float] = {}
@@ -291,6 +293,9 @@ class Judge:
             if fault is Condition.RAISES_TOO_LATE and script.kind != "supervisor":
                 ended = max(ended, self._enough_workers_at(failed))
             due = ended + script.call_s + (self._held_up_s(fault) if fault in after.conditions else RETRY_S)
+            if fault in after.conditions and any(outage.ended < at < due for at in self.harmless_errors):
+                # The repaired replica has failed once more, so nothing tells it from the broken one, which gets a turn.
+                due += script.attempt_s(fault)
             due = max(due, self._bad_key_is_avoided_until() + script.call_s + GAP_S)
             if due == math.inf or self._is_backend_down(outage.ended, due):
                 continue
