@@ -37,6 +37,10 @@ FOUND = {
     "a healthy process keeps a key for which hung workers had queued": ("elections", "supervisor", 435108215),
     "one heartbeat between a hang and a crash does not turn health green": ("elections", "ranked", 819658805),
     "one heartbeat between two hangs does not turn health green": ("elections", "ranked", 663040006),
+    "a key leaves a broken replica's new worker after one slow error": ("elections", "mixed", 134482692),
+    "a key's loop leaves a broken replica's new worker after one slow error": ("elections", "endless", 134482692),
+    "a key does not wait for a permit that a lost call keeps": ("elections", "repeated", 144686460),
+    "an error on the repaired replica gives the broken one another turn": ("elections", "mixed", 144686466),
 }
 
 

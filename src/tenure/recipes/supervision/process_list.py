@@ -17,7 +17,8 @@ from tenure.electors.options import ElectionOptions
 from tenure.electors.reports.records import backend_time, process_list_lease
 from tenure.recipes.supervision.placement import Participant, checksum
 
-# Each process reads all members in each refresh, so a member names at most this many failing keys.
+# Each process reads all members in each refresh, so a member names at most this many failing keys, and as many
+# doubted ones.
 FAILING_KEYS_MAX: Final = 64
 
 
@@ -43,13 +44,15 @@ class ProcessList:
         self._lease: AsyncLease | None = None
         self._published: dict[str, object] = {}
 
-    async def publish(self, *, is_backing_off: bool, failing: Iterable[str]) -> None:
+    async def publish(self, *, is_backing_off: bool, failing: Iterable[str], doubted: Sequence[str]) -> None:
         """Join the list, or change what the others see of this process.
 
         The metadata of a lease cannot be changed, so a change acquires a new lease and then releases the old one.
         """
         metadata = {"member": self.id, "replica": self.replica, "aside": is_backing_off, "origin": self._origin}
         metadata["failing"] = " ".join(sorted(map(checksum, failing)))
+        if doubted:
+            metadata["doubted"] = " ".join(sorted(map(checksum, doubted)))
         if self._lease is not None and self._lease.remaining() and metadata == self._published:
             return
         lease = await self._coordinator.acquire(
@@ -78,8 +81,9 @@ class ProcessList:
         self.members = {}
         for holder in sorted(holders, key=lambda each: each.token):
             said = holder.metadata
-            failing = frozenset(str(said.get("failing", "")).split())
-            member = Participant(holder.node_id, str(said.get("replica")), bool(said.get("aside")), failing)
+            doubted = frozenset(str(said.get("doubted", "")).split())
+            failing = frozenset(str(said.get("failing", "")).split()) | doubted
+            member = Participant(holder.node_id, str(said.get("replica")), bool(said.get("aside")), failing, doubted)
             self.members[str(said.get("member", holder.token))] = member
 
     async def read_expiries(self) -> tuple[list[float], list[float]]:
