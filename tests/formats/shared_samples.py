@@ -227,7 +227,7 @@ def features() -> Samples:
     with tenure.local(node_id="host:1") as coordinator:
         processes = ProcessList(coordinator.aio, "tenants", ElectionOptions(), "shop.aggregate")
         processes.id = "m1"
-        asyncio.run(processes.publish(is_backing_off=True, failing=["acme", "17"], doubted=["globex"]))
+        asyncio.run(processes.publish(is_backing_off=True, failing=["acme", "17"]))
         ((name, size),) = _leases(coordinator)
         yield "lease of a supervisor's processes", [name, size]
         (member,) = coordinator.group_state(name).leaders

@@ -105,7 +105,7 @@ class Judge:
         repeated_overruns: the same for a function with a pause, by its lease name and token, since keys that were
             acquired together share a token. It begins with a heartbeat.
         kills: when the platform killed a worker whose call had outlasted the grace period.
-        harmless_errors: when a healthy replica's call raised all the same.
+        harmless_errors: when a healthy replica's call raised all the same, and under which lease name.
         handovers: the shutdowns and step-downs. Preemptions and moves of keys are tenure's own decisions.
         stop_unset_at: for each worker and token, when the function last found that its ``stop`` was not set.
         returns_after_stop: by lease name and token, when a call with a pause completed although ``stop`` was set.
@@ -119,7 +119,7 @@ class Judge:
         self.overruns: list[tuple[float, float]] = []
         self.repeated_overruns: dict[tuple[str, int], tuple[float, float]] = {}
         self.kills: list[float] = []
-        self.harmless_errors: list[float] = []
+        self.harmless_errors: list[tuple[float, str]] = []
         self.interruptions: list[Interruption] = []
         self.handovers: list[Handover] = []
         self.stop_unset_at: dict[tuple[str, int], float] = {}
@@ -293,9 +293,6 @@ class Judge:
             if fault is Condition.RAISES_TOO_LATE and script.kind != "supervisor":
                 ended = max(ended, self._enough_workers_at(failed))
             due = ended + script.call_s + (self._held_up_s(fault) if fault in after.conditions else RETRY_S)
-            if fault in after.conditions and any(outage.ended < at < due for at in self.harmless_errors):
-                # The repaired replica has failed once more, so nothing tells it from the broken one, which gets a turn.
-                due += script.attempt_s(fault)
             due = max(due, self._bad_key_is_avoided_until() + script.call_s + GAP_S)
             if due == math.inf or self._is_backend_down(outage.ended, due):
                 continue
@@ -303,6 +300,10 @@ class Judge:
             able = [replica for replica in self._replicas if after.conditions[replica] is Condition.HEALTHY]
             for name in sorted({each.name for each in failed}):
                 by = due
+                has_failed_again = any(outage.ended < at < due and each == name for at, each in self.harmless_errors)
+                if has_failed_again and fault in after.conditions:
+                    # Nothing tells the repaired replica from the broken one, which therefore gets another turn.
+                    by += script.attempt_s(fault)
                 if script.kind == "supervisor" and script.is_blocking and fault in SLOW_ERRORS:
                     by += max(0.0, self._thread_returns_at(name, able, failed) - ended)
                 if name in self._undone(able, outage.ended, by):

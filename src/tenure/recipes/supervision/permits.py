@@ -46,6 +46,10 @@ class Permits:
         self._free += 1
         self._admit()
 
+    @property
+    def are_all_taken(self) -> bool:
+        return self._free < 1
+
     def longest_wait_s(self) -> float:
         now = self._clock()
         return now - min(self._waiting_since.values(), default=now)

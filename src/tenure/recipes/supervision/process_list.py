@@ -4,22 +4,36 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
+from functools import partial
 from itertools import zip_longest
-from typing import Final
+from typing import Final, NamedTuple
 
 from tenure.core import arguments
 from tenure.core.api.coordinator import AsyncBaseCoordinator
 from tenure.core.api.lease import AsyncLease
 from tenure.core.limits import MAX_LEADERS_MAX
-from tenure.core.values import LeasePeriod
+from tenure.core.values import LeasePeriod, Outcome
 from tenure.electors.candidates.replicas import replica_of
 from tenure.electors.options import ElectionOptions
 from tenure.electors.reports.records import backend_time, process_list_lease
 from tenure.recipes.supervision.placement import Participant, checksum
 
-# Each process reads all members in each refresh, so a member names at most this many failing keys, and as many
-# doubted ones.
+# Each process reads all members in each refresh, so a member names at most this many failing keys.
 FAILING_KEYS_MAX: Final = 64
+
+
+class Predecessors(NamedTuple):
+    """What the history of the list says about earlier processes. The times are on the coordinator's monotonic clock.
+
+    Attributes:
+        expired_here, expired_anywhere: when a lease in the list expired instead of being released, in this replica and
+            in any. Such a process has crashed.
+        failing_here: when a process of this replica released a lease which said that its calls were failing.
+    """
+
+    expired_here: list[float]
+    expired_anywhere: list[float]
+    failing_here: list[float]
 
 
 class ProcessList:
@@ -44,15 +58,13 @@ class ProcessList:
         self._lease: AsyncLease | None = None
         self._published: dict[str, object] = {}
 
-    async def publish(self, *, is_backing_off: bool, failing: Iterable[str], doubted: Sequence[str]) -> None:
+    async def publish(self, *, is_backing_off: bool, failing: Iterable[str]) -> None:
         """Join the list, or change what the others see of this process.
 
         The metadata of a lease cannot be changed, so a change acquires a new lease and then releases the old one.
         """
         metadata = {"member": self.id, "replica": self.replica, "aside": is_backing_off, "origin": self._origin}
         metadata["failing"] = " ".join(sorted(map(checksum, failing)))
-        if doubted:
-            metadata["doubted"] = " ".join(sorted(map(checksum, doubted)))
         if self._lease is not None and self._lease.remaining() and metadata == self._published:
             return
         lease = await self._coordinator.acquire(
@@ -68,12 +80,17 @@ class ProcessList:
         self._published = metadata
         if lease is not None:
             # No work runs under this lease, so release it as soon as the coordinator starts closing.
-            lease.lost.on_set(lease._release_soon)
+            lease.lost.on_set(partial(lease._release_soon, self._outcome))
 
     def leave(self) -> None:
         """Leave the list until the next ``publish``. Thread-safe."""
         if (lease := self._lease) is not None:
-            lease._release_soon()
+            lease._release_soon(self._outcome)
+
+    @property
+    def _outcome(self) -> Outcome:
+        """The history keeps this, unlike the metadata."""
+        return Outcome.FAILED if self._published.get("aside") or self._published.get("failing") else Outcome.COMPLETED
 
     async def read(self) -> None:
         holders = (await self._coordinator.group_state(self._name)).leaders
@@ -81,17 +98,11 @@ class ProcessList:
         self.members = {}
         for holder in sorted(holders, key=lambda each: each.token):
             said = holder.metadata
-            doubted = frozenset(str(said.get("doubted", "")).split())
-            failing = frozenset(str(said.get("failing", "")).split()) | doubted
-            member = Participant(holder.node_id, str(said.get("replica")), bool(said.get("aside")), failing, doubted)
+            failing = frozenset(str(said.get("failing", "")).split())
+            member = Participant(holder.node_id, str(said.get("replica")), bool(said.get("aside")), failing)
             self.members[str(said.get("member", holder.token))] = member
 
-    async def read_expiries(self) -> tuple[list[float], list[float]]:
-        """Return two lists of times at which processes crashed: those of this replica, and those of all replicas.
-
-        A crash is a lease in the process list that expired instead of being released. The times are on the
-        coordinator's monotonic clock.
-        """
+    async def read_predecessors(self) -> Predecessors:
         backend = self._coordinator._backend
         history = await self._coordinator.lease_history(self._name)
         backend_now = await backend_time(self._coordinator._requests("lease_history"))
@@ -111,7 +122,14 @@ class ProcessList:
             anywhere += expiries
             if replica_of(backend, node_id) == self.replica:
                 here += expiries
-        return here, anywhere
+        failing = [
+            each.until.timestamp() + offset
+            for each in history
+            if each.reason == Outcome.FAILED.name.lower()
+            and each.until
+            and replica_of(backend, each.node_id) == self.replica
+        ]
+        return Predecessors(here, anywhere, failing)
 
     def others(self) -> list[Participant]:
         return [member for member_id, member in self.members.items() if member_id != self.id]
