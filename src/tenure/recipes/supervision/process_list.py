@@ -28,7 +28,7 @@ class Predecessors(NamedTuple):
     Attributes:
         expired_here, expired_anywhere: when a lease in the list expired instead of being released, in this replica and
             in any. Such a process has crashed.
-        failing_here: when a process of this replica released a lease which said that its calls were failing.
+        failing_here: when a process of this replica left the list while its calls were failing.
     """
 
     expired_here: list[float]
@@ -75,7 +75,8 @@ class ProcessList:
             metadata=metadata,
             node_id=self._node_id,
         )
-        self.leave()
+        if self._lease is not None:
+            self._lease._release_soon()
         self._lease = lease
         self._published = metadata
         if lease is not None:
@@ -89,7 +90,7 @@ class ProcessList:
 
     @property
     def _outcome(self) -> Outcome:
-        """The history keeps this, unlike the metadata."""
+        """How the process leaves. The history keeps this, unlike the metadata."""
         return Outcome.FAILED if self._published.get("aside") or self._published.get("failing") else Outcome.COMPLETED
 
     async def read(self) -> None:
