@@ -70,7 +70,8 @@ class SimulatedWorker(Worker):
         if not world.error_at <= self.now() < self.script.repaired_at:
             return False
         logger.info("%.2f %s has a harmless error", self.now(), self._io.name)
-        world.judge.harmless_errors.append((self.now(), tenure.current_lease().name))
+        lease: Any = tenure.current_lease()
+        world.judge.harmless_errors.append((self.now(), lease.name))
         world.error_at = self.now() + self.script.error_every_s
         return True
 
