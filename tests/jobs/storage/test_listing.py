@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -15,7 +16,7 @@ from tenure.jobs.admin import status
 from tenure.jobs.admin.status import read_failures
 from tenure.jobs.model import states as machine
 from tenure.jobs.model.records import Owner
-from tenure.jobs.storage import JobStorage
+from tenure.jobs.storage import JobStorage, encoding
 from tenure.jobs.storage.access import BackendAccess
 from tenure.runtime.steps import without_loop
 from tenure.testing import FakeCoordinator
@@ -114,3 +115,48 @@ def test_limited_list_of_failures_reads_only_recent_runs(tenure_fake: FakeCoordi
 
     assert listed(3) == [29, 28, 27]
     assert listed(100) == list(reversed(range(30)))
+
+
+def test_list_of_failures_decodes_only_runs_that_have_failed(
+    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    @tenure.job(tenure_fake, "job", backoff=(0, 0))
+    def bill(run: Run) -> None:
+        assert run.attempt > 1 or run.id not in ("recovered", "retried")
+
+    for id in ("recovered", "recovered", "retried", *range(20)):
+        bill.run(id)
+    tenure_fake.jobs.retry("job", "retried")
+    submit(tenure_fake, "job", 2 * TAKE_MAX)
+    tenure.job(tenure_fake, "job")(print).submit("lookalike", {"failures": []})
+    monkeypatch.setattr(encoding, "decode_run", decode := Mock(wraps=encoding.decode_run))
+    found = {each.id: each.state for each in tenure_fake.jobs.failures("job")}
+    assert found == {"recovered": "done", "retried": "ready"}
+    decoded = sorted(call.args[0].removeprefix("job/run/job/") for call in decode.call_args_list)
+    assert decoded == ["lookalike", "recovered", "retried"]
+
+
+def test_example_is_not_listed_as_a_failure_of_a_later_run_with_its_id(tenure_fake: FakeCoordinator) -> None:
+    job = tenure.job(tenure_fake, "job", max_attempts=1)(lambda run, divisor: 1 / divisor)
+    job.run("a", 0)
+    tenure_fake.jobs.cancel("job", "a")
+    storage, run = JobStorage(tenure_fake), stored(tenure_fake)
+    without_loop(storage.keep_example(run))
+    without_loop(storage.discard(run.key, run.revision))
+    assert [each.id for each in tenure_fake.jobs.failures("job")] == ["a"]
+    assert job.run("a", 1).state == "done"
+    assert tenure_fake.jobs.failures("job") == []
+
+
+@pytest.mark.parametrize(
+    ("filters", "sizes"),
+    [({"limit": 10}, [11]), ({"limit": 200}, [TAKE_MAX, TAKE_MAX]), ({"limit": 1, "contains": "000"}, [TAKE_MAX])],
+)
+def test_search_reads_only_as_many_runs_as_its_page_needs(
+    tenure_fake: FakeCoordinator, page_sizes: list[int], filters: dict[str, Any], sizes: list[int]
+) -> None:
+    submit(tenure_fake, "job", 3 * TAKE_MAX)
+    page_sizes.clear()
+    page = tenure_fake.jobs.find("job", **filters)
+    assert (len(page.runs), page.next is None) == (filters["limit"], False)
+    assert [size for size in page_sizes if size] == sizes
