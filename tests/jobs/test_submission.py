@@ -14,7 +14,7 @@ import pytest
 
 import tenure
 from tenure.core.backend import Write
-from tenure.jobs import adding
+from tenure.jobs import adding, definition
 from tenure.jobs.storage.access import BackendAccess
 from tenure.testing import FakeCoordinator, JobDriver, eventually
 from tests.jobs.support_jobs import record_writes, states
@@ -143,6 +143,18 @@ def test_arguments_must_fit_the_function(tenure_local: FakeCoordinator, args: tu
             with pytest.raises(tenure.UsageError, match=rf"'job'.*\(run, address, subject\).*{message}"):
                 submit("a", *args)
     assert states(tenure_local) == {}
+
+
+def test_each_number_of_arguments_is_checked_until_it_has_fitted(
+    tenure_local: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job: Any = tenure.job(tenure_local, "job")(mail)
+    monkeypatch.setattr(definition, "misfit", misfit := Mock(wraps=definition.misfit))
+    assert job.submit_many([*((number, "a") for number in range(10)), (10, "a", "b"), (11, "a", "b")]) == 12
+    assert misfit.call_count == 2
+    for _ in range(2):
+        with pytest.raises(tenure.UsageError, match=r"index 1 .* too many"):
+            job.submit_many([(12, "a"), (13, "a", "b", "c")])
 
 
 def test_keyword_arguments_are_refused(tenure_local: FakeCoordinator) -> None:
