@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import threading
 from concurrent.futures import Future, ThreadPoolExecutor
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 import tenure
 from tenure.stores.providers.memory import MemoryStore
+from tenure.stores.providers.sqlite import SqliteStore
 from tenure.stores.rules.bodies import NameBody
 from tenure.stores.rules.holders import StoredHolder
 from tenure.stores.rules.names import NAMES
@@ -165,3 +167,62 @@ def test_free_names_cost_one_write_each(coordinator: tenure.Coordinator, monkeyp
     monkeypatch.setattr(MemoryStore, "swap", swap)
     assert coordinator.acquire_all(list("abc"), lease_time=HOUR, wait_time=30) is not None
     assert [key for key in keys if key.startswith(NAMES)] == [NAMES + name for name in "abc"]
+
+
+@pytest.mark.parametrize(
+    ("count", "used_by_other", "sizes"),
+    [
+        (20, 20, [1, 1, 19, *[1] * 19]),
+        (20, 1, [1, 1, 19, *[1] * 19]),
+        (20, 0, [1] * 20),
+        (3, 3, [1] * 6),
+    ],
+)
+def test_names_that_another_process_has_used_are_read_together(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, count: int, used_by_other: int, sizes: list[int]
+) -> None:
+    names, calls, real = [f"{number:02}" for number in range(count)], list[int](), SqliteStore.many
+
+    def counted(self: SqliteStore, requests: Any, timeout: float) -> Any:
+        if requests[0].key.startswith(NAMES):
+            calls.append(len(requests))
+        return real(self, requests, timeout)
+
+    url = f"sqlite:///{tmp_path}/store.db"
+    with tenure.connect(url) as mine, tenure.connect(url) as other:
+        for user, used in ((mine, names), (other, names[:used_by_other])):
+            for name in used:
+                held(user, name).release()
+        monkeypatch.setattr(SqliteStore, "many", counted)
+        leases = mine.acquire_all(names, lease_time=HOUR)
+        assert leases is not None
+        with leases:
+            assert calls == sizes
+
+
+@pytest.mark.parametrize("is_taken", [True, False])
+def test_name_that_changes_hands_after_it_was_read_ahead(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_taken: bool
+) -> None:
+    taken, real = list[tenure.Lease](), SqliteStore.many
+
+    def change_after_read(self: SqliteStore, requests: Any, timeout: float) -> Any:
+        answers = real(self, requests, timeout)
+        if len(requests) == 3:
+            monkeypatch.undo()
+            lease.release()
+            if is_taken:
+                taken.append(held(other, "c"))
+        return answers
+
+    url = f"sqlite:///{tmp_path}/store.db"
+    with tenure.connect(url) as mine, tenure.connect(url) as other:
+        held(other, "a").release()
+        lease = held(other, "z" if is_taken else "c")
+        monkeypatch.setattr(SqliteStore, "many", change_after_read)
+        leases = mine.acquire_all(list("abcd"))
+        assert lease.remaining() <= 0
+        assert (leases is None) == is_taken
+        assert [name for name in "abcd" if token_of(other, name)] == list("c" if is_taken else "abcd")
+        for each in leases or taken:
+            each.release()

@@ -56,6 +56,8 @@ LATE_GRANT_FRACTION: Final = 0.25
 # The maximum lease time for the leases that ``acquire_all`` already holds while it waits for the next one. It is short
 # so that a process killed during the wait does not block those leases for long.
 PROVISIONAL_MS: Final = 10_000
+# ``acquire_all`` spends a round trip on reading its remaining names only if there are at least this many.
+READ_AHEAD_MIN: Final = 3
 # The ``store.high_contention`` warning is logged if renewals keep a lease's document busy for more than this fraction
 # of the time.
 CROWDED_FRACTION: Final = 0.3
@@ -167,9 +169,14 @@ class Holding:
         Each name is first acquired with the requested options, so a free name costs a single write. If the client has
         to wait, the names in ``holds`` are switched to short provisional leases. The requested options are restored at
         the end, which also verifies that no lease was revoked in the meantime.
+
+        The writes are not sent together, because two clients that do not wait could then each get some of the names,
+        and both fail. But if another process has used one name, it has probably used the later ones too, so they are
+        read together. That saves a rejected write for each.
         """
         ordered = sorted(requests, key=lambda request: request.name)
         spec = requests[0].spec
+        may_read_ahead = self.loop.sender.batches
         # If ``holds`` is not empty at this point, the operation was restarted after an error.
         yield from self._renew_provisional(holds, spec)
         while True:
@@ -182,6 +189,10 @@ class Holding:
                 holds.clear()
             elif hold := (yield from self._wait(task, ordered[len(holds)], holds, wait_until)):
                 holds.append(hold)
+                later = ordered[len(holds) :]
+                if may_read_ahead and len(later) >= READ_AHEAD_MIN and ordered[len(holds) - 1].was_repeated:
+                    may_read_ahead = False
+                    yield from self.rules.documents.read_ahead([NAMES + request.name for request in later])
             else:
                 lost = self._any_lost(holds)
                 holds.clear()

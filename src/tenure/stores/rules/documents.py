@@ -390,6 +390,15 @@ class Documents:
         self._observe(answers[-1], sent)
         return answers
 
+    def read_ahead(self, keys: Sequence[str]) -> Rule[None]:
+        """Read documents together into the cache, so that ``change`` starts from their current versions."""
+        before = [self._cache.get(key) for key in keys]
+        for key, cached, seen in zip(keys, before, (yield from self.read_all(keys)), strict=True):
+            is_current = cached is not None and cached[0].version == seen.version
+            is_changed_here = self._cache.get(key) is not cached or key in self._unanswered
+            if not is_current and not is_changed_here:
+                _remember(self._cache, key, (seen, None), self.leases_held())
+
     def swap_all(self, requests: Sequence[Swap]) -> Rule[list[tuple[bool, Seen]]]:
         sent = self._sending()
         answers: list[tuple[bool, Seen]] = yield Together(tuple(requests))

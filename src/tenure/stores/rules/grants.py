@@ -69,6 +69,11 @@ class Acquisition:
     def node(self) -> str:
         return self.spec.node_id.decode("utf-8", "replace")
 
+    @property
+    def was_repeated(self) -> bool:
+        """Whether the grant took several writes, usually because another process had used the name in the meantime."""
+        return len(self.tokens) > 1
+
 
 class GrantRules:
     """Acquires leases for one process."""
