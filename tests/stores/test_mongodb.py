@@ -86,10 +86,14 @@ def test_cluster_of_three_survives_the_loss_of_its_leader(tmp_path: Path) -> Non
     members = [Mongodb("--replSet=three", "--wiredTigerCacheSizeGB=0.25") for _ in range(3)]
     hosts = [{"_id": number, "host": f"127.0.0.1:{each.port}"} for number, each in enumerate(members)]
     with running_together(members):
-        settings = {"electionTimeoutMillis": 2000, "heartbeatIntervalMillis": 500}
+        # A new member's oplog is short. A secondary that tries to follow it too early then avoids it for a minute, even
+        # if it becomes the primary. Without chaining, the secondaries only ever try the primary.
+        settings = {"electionTimeoutMillis": 2000, "heartbeatIntervalMillis": 500, "chainingAllowed": False}
         members[0].execute({"replSetInitiate": {"_id": "three", "members": hosts, "settings": settings}})
         # A member whose initial sync loses its source keeps waiting for that source, and confirms no write meanwhile.
         eventually(lambda: sum(each.execute()["secondary"] for each in members) == 2, 60.0, "both have synchronized")
+        with importlib.import_module("pymongo").MongoClient([each["host"] for each in hosts], w=3) as client:
+            client.shop.probes.insert_one({"shows": "that each member has reached the start of the others' oplogs"})
         check_leader_failover(
             members, lambda member: member.execute()["isWritablePrimary"], "mongodb://{}/shop".format, tmp_path
         )
