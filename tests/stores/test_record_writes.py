@@ -16,6 +16,7 @@ from tenure.stores import Seen, lookup
 from tenure.stores.providers.memory import MemoryStore
 from tenure.stores.rules import record_cache
 from tenure.stores.rules.bodies import RecordBody
+from tenure.stores.rules.documents import Documents
 from tenure.stores.runner import StoreLoop
 from tenure.stores.store import Read, Swap
 from tests.stores.support_memory import coordinator as coordinator
@@ -82,6 +83,24 @@ def test_write_after_a_read_costs_one_swap(
     requests.clear()
     write(coordinator, b"two", version)
     assert requests == [Swap]
+
+
+def test_busy_record_is_not_read_again_after_a_check_for_priority(
+    coordinator: tenure.Coordinator, requests: list[type], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    checks = []
+    check = Documents._check_priority
+
+    def counted(documents: Documents, key: str, tick: float) -> Any:
+        checks.append(tick)
+        return check(documents, key, tick)
+
+    monkeypatch.setattr(Documents, "_check_priority", counted)
+    version = write(coordinator, b"").version
+    requests.clear()
+    while len(checks) < 2:
+        version = write(coordinator, b"", version).version
+    assert set(requests) == {Swap}
 
 
 def test_first_write_of_a_process_reads_the_clock(coordinator: tenure.Coordinator, other: tenure.Coordinator) -> None:

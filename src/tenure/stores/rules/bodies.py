@@ -254,8 +254,18 @@ def _load(kind: type[B], stored: dict[str, Any]) -> B:
     return cast(B, body)
 
 
+def _text_of(body: Body) -> str:
+    stored = _dump(body)
+    if not isinstance(body, RecordBody) or body.value is None:
+        return _to_json(stored)
+    # Base64 needs no escaping, and the search for characters that do would take most of the time.
+    del stored["value"]
+    start = _to_json(stored | {"value": ""}).removesuffix('"}')
+    return f'{start}{body.value}"}}'
+
+
 def encode(body: Body, write_id: str) -> bytes:
-    text = _to_json(_dump(body)).encode()
+    text = _text_of(body).encode()
     return f'{{"format":{FORMAT},"id":"{write_id}","sum":"{_checksum(text)}","body":'.encode() + text + b"}"
 
 

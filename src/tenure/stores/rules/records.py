@@ -90,8 +90,9 @@ class RecordWrite:
         if hold is not None:
             yield Admit(f"lease {hold.entry.id}", WRITES_MAX)
         last = self._presumed_state(documents) if hold is None else self._last_write(rules, hold)
-        if last is not None and (yield from documents.pause_for_priority(key, last.body, race)):
-            last = None
+        while last is not None and (yield from documents.pause_for_priority(key, last.body, race)):
+            # A presumed state is worth a try even now, but the check of a lease may have become too old.
+            last = last if hold is None else None
         seen = last.seen if last else (yield from documents.read(key))
         while True:
             body = last.body if last else _decoded(documents, key, seen)
