@@ -256,12 +256,11 @@ def _load(kind: type[B], stored: dict[str, Any]) -> B:
 
 def _text_of(body: Body) -> str:
     stored = _dump(body)
-    if not isinstance(body, RecordBody) or body.value is None:
+    if not isinstance(body, RecordBody) or body.value is None or body.unknown:
         return _to_json(stored)
-    # Base64 needs no escaping, and the search for characters that do would take most of the time.
-    del stored["value"]
-    start = _to_json(stored | {"value": ""}).removesuffix('"}')
-    return f'{start}{body.value}"}}'
+    # Base64 needs no escaping, and the search for characters that do would take most of the time. Without unknown
+    # fields, only numbers come before the value.
+    return _to_json(stored | {"value": ""}).replace('"value":""', f'"value":"{body.value}"', 1)
 
 
 def encode(body: Body, write_id: str) -> bytes:
