@@ -120,6 +120,7 @@ class RaftBackend(Backend):
 
     group: GroupAdmin
     limits_records = True
+    dispatcher_class = Dispatcher
 
     def __init__(
         self,
@@ -145,7 +146,7 @@ class RaftBackend(Backend):
         self._env = env
         self._connector = connector
         self._role = role
-        dispatcher = self.dispatcher = Dispatcher(
+        dispatcher = self.dispatcher = self.dispatcher_class(
             env, connector, Hello(role, shown[:NODE_ID_MAX_BYTES], env.entropy(16))
         )
         held = _RaftLeases(dispatcher)

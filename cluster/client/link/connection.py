@@ -184,6 +184,11 @@ class NodeConnection:
         """Whether a ping is waiting for its reply."""
         return bool(self._pings)
 
+    @property
+    def has_queued_acquire(self) -> bool:
+        """Whether a request may be in one of the node's wait queues. The other long polls only read."""
+        return any(request is not None and request.changes for request in self._long_polls.values())
+
     def ping_for_progress(self, epoch: int) -> None:
         """Ping the node to learn how much it has read, because the next regular reply may take a long time."""
         if not self._pings:

@@ -17,6 +17,7 @@ from tenure.core.values import Outcome
 from tenure.runtime.env import Timer
 from tenure.runtime.errors import LossReason
 from tenure.runtime.forks import this_process
+from tenure.runtime.handoffs import wake_loop
 from tenure.runtime.threads import call_user_code
 
 Confidence = Literal["held", "uncertain", "lost"]
@@ -297,7 +298,7 @@ class LostEvent:
 
         def wake() -> None:
             if not loop.is_closed():
-                loop.call_soon_threadsafe(settle)
+                wake_loop(loop, settle)
 
         def settle() -> None:
             if not future.done():

@@ -16,14 +16,14 @@ class TimedPause(Awaited):
 
     def __init__(self, loop: CallLoop, until: float) -> None:
         self._loop = loop
-        self._until = until
+        self.until = until
 
     def begin(self) -> None:
         if self._loop.closing:
             self.close()
         elif self.waiter is not None:
             self._loop.open_calls[self] = None
-            self._timer = self._loop.call_later(max(0.0, self._until - self._loop.clock()), self._end)
+            self._timer = self._loop.call_later(max(0.0, self.until - self._loop.clock()), self._end)
 
     def give_up(self) -> None:
         self.waiter = None

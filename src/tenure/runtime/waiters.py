@@ -18,6 +18,7 @@ from weakref import WeakKeyDictionary
 
 from tenure.runtime import logs
 from tenure.runtime.errors import Indeterminate
+from tenure.runtime.handoffs import wake_loop
 
 logger = logs.Logger(__name__)
 
@@ -148,7 +149,7 @@ class _Bridge:
             return True
         self._woken = True
         try:
-            loop.call_soon_threadsafe(self._deliver)
+            wake_loop(loop, self._deliver)
         except RuntimeError:
             self.closed()
             return False

@@ -5,21 +5,24 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterator
-from typing import Final
+from typing import Any, Final
 from weakref import WeakSet
 
 from tenure._coordinator import Coordinator
 from tenure.cluster.client.backend import RaftBackend
 from tenure.cluster.client.lease_requests import AbandonRequest
+from tenure.cluster.client.link.dispatcher import Dispatcher
 from tenure.cluster.local import LocalConnector, LocalNode
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Connection, Env, Hello, Welcome
 from tenure.core import arguments
 from tenure.core.backend import Grants
+from tenure.core.pause import TimedPause
 from tenure.core.shutdown import Shutdown
 from tenure.runtime.call_loop import Call
 from tenure.runtime.errors import LossReason, UsageError
 from tenure.runtime.io_thread import IoThread
+from tenure.runtime.waiters import Waiter
 from tenure.testing._manual_clock import ManualClock, ManualEnv
 
 # The number of event loop iterations that is enough for a request to reach the in-memory node and be answered.
@@ -71,7 +74,27 @@ class _BlockableConnector(LocalConnector):
             self._reachable.set()
 
 
+class _FakeDispatcher(Dispatcher):
+    """On a manual clock, tells the clock who waits for a request, and does not check the in-memory connection."""
+
+    def start(self, call: Call[Any], waiter: Waiter | None) -> None:
+        super().start(call, waiter)
+        if isinstance(self._env, ManualEnv) and waiter is not None:
+            if isinstance(call, TimedPause):
+                self._env.handoffs.pauses(call.until - self.clock())
+            self._env.handoffs.waits(lambda: call.waiter is waiter)
+
+    def needs_link(self) -> bool:
+        connection = self.link.connection
+        if isinstance(self._env, ManualEnv) and self.link.leading and connection is not None:
+            # The node cannot fall silent, and this process cannot be paused. A day would otherwise take 300,000 checks.
+            # But the node expects pings from a client in a wait queue.
+            return connection.has_queued_acquire
+        return super().needs_link()
+
+
 class _FakeBackend(RaftBackend):
+    dispatcher_class = _FakeDispatcher
     _ignores_min_lease_time = False
 
     def acquire(self, spec: arguments.AcquireSpec, timeout_s: float) -> Call[Grants]:
@@ -134,7 +157,7 @@ class FakeCoordinator(Coordinator):
         self._io = io = IoThread("tenure-fake", make_env)
         try:
             if isinstance(io.env, ManualEnv):
-                io.env.io = io
+                io.env.attach(io)
             node, self._connector = io.run(_start(io.env))
             client = _FakeBackend(
                 self._connector,
@@ -146,10 +169,8 @@ class FakeCoordinator(Coordinator):
                 role="admin",
                 shutdown=_Shutdown,
             )
-            # An in-memory connection needs no keepalive pings, and advancing the clock by a day would fire 300,000 of
-            # them.
-            client.dispatcher.pings_when_idle = real_time
-            client.has_manual_clock = not real_time
+            if isinstance(io.env, ManualEnv):
+                client.call_tracker = io.env.handoffs
             super().__init__(client)
             self._raft = client
         except BaseException:

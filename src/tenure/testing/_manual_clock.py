@@ -5,9 +5,12 @@ from __future__ import annotations
 import asyncio
 import heapq
 import itertools
+import math
+import queue
 import threading
 from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Final
 from weakref import WeakSet
@@ -15,9 +18,13 @@ from weakref import WeakSet
 from tenure.cluster.platform.env import RealEnv
 from tenure.core import arguments
 from tenure.core.limits import WAIT_MAX_S
-from tenure.runtime.env import Timer, boot_clock
+from tenure.runtime import handoffs
+from tenure.runtime.env import Timer, boot_clock, is_closed_loop
 from tenure.runtime.errors import UsageError
 from tenure.runtime.io_thread import IoThread
+from tenure.runtime.threads import SimpleQueue
+from tenure.runtime.waiters import ALIVE_CHECK_S, reap_closed_loops
+from tenure.testing._handoffs import Handoffs
 
 START_S: Final = 1000.0
 # If the loop is still busy after this many iterations without time passing, stop waiting for it to become idle.
@@ -43,6 +50,7 @@ class ManualClock:
         # The id of the thread that is currently advancing the clock, or 0.
         self._advancing_thread = 0
         self._envs: WeakSet[ManualEnv] = WeakSet()
+        self._handoffs = Handoffs(self.now)
 
     def now(self) -> float:
         """Return the current time, in seconds since an arbitrary starting point."""
@@ -51,8 +59,10 @@ class ManualClock:
     def advance(self, seconds: float | timedelta) -> None:
         """Advance the clock, firing the timers of all coordinators that use it in order.
 
-        This returns once the coordinators are idle. It does not wait for your application's threads and tasks, so use
-        ``eventually`` for those.
+        Whenever tenure calls the function of a started leader, latch, supervisor or job, the clock stands still until
+        that function returns, or waits for ``stop`` or a coordinator. If it does neither within a second of real time,
+        the clock goes on without it. The clock does not wait for the event loop that calls this method, or for your own
+        threads and tasks, so use ``eventually`` for those.
 
         Args:
             seconds: 0 to 30 days, as a number or a ``timedelta``. With 0, it only waits for pending work.
@@ -64,23 +74,39 @@ class ManualClock:
         length_s = arguments.duration_ms(seconds, "seconds", 0, WAIT_MAX_S * 1000) / 1000
         if self._advancing_thread == threading.get_ident():
             raise UsageError("this thread is already advancing the clock", "call advance from the test itself")
-        with self._lock:
-            self._advancing_thread = threading.get_ident()
-            try:
-                self._advance(length_s)
-            finally:
-                self._advancing_thread = 0
-
-    def _advance(self, length_s: float) -> None:
         envs = list(self._envs)
         for env in envs:
             env.check_thread()
-        target = self._now + length_s
-        while (due := min([target, *(env.settle() for env in envs)])) < target:
-            self._now = max(self._now, due)
-        self._now = target
-        for env in envs:
-            env.settle()
+        is_advancing = True
+        # A function may advance the clock itself, to simulate slow work.
+        self._handoffs.waits(lambda: is_advancing)
+        try:
+            with self._lock:
+                self._advancing_thread = threading.get_ident()
+                try:
+                    self._advance(self._now + length_s)
+                finally:
+                    self._advancing_thread = 0
+                    self._handoffs.end_advance()
+        finally:
+            is_advancing = False
+
+    def _advance(self, target: float) -> None:
+        self._handoffs.begin_advance()
+        for env in list(self._envs):
+            env.begin_advance()
+        while True:
+            self._handoffs.wait_until_idle()
+            changes = self._handoffs.changes
+            envs = list(self._envs)
+            # A single coordinator moves the clock itself, which saves two thread switches for each timer.
+            until = target if len(envs) == 1 else -math.inf
+            due = min((env.settle(until) for env in envs), default=math.inf)
+            # Work that ran meanwhile may have sent a request to a coordinator that had already settled.
+            if self._handoffs.is_idle(since=changes):
+                if self._now >= target:
+                    return
+                self._now = max(self._now, min(due, target))
 
     def add(self, env: ManualEnv) -> None:
         self._envs.add(env)
@@ -108,6 +134,17 @@ class _Timer:
             self.fn(*self.args)
 
 
+@dataclass(slots=True)
+class _Settling:
+    """One call of ``ManualEnv.settle``."""
+
+    until: float
+    results: SimpleQueue[float | BaseException] = field(default_factory=SimpleQueue)
+    # The loop's iterations since the clock last moved, and how many of the latest ones had nothing to do.
+    iterations: int = 0
+    quiet: int = 0
+
+
 class ManualEnv(RealEnv):
     """An ``Env`` that runs on a real event loop, but takes its time and timers from a ``ManualClock``.
 
@@ -124,7 +161,8 @@ class ManualEnv(RealEnv):
         self._pending: deque[None] = deque()
         self._uses_real_time = False
         self._thread = 0
-        self.io: IoThread[RealEnv] | None = None
+        self._io: IoThread[RealEnv] | None = None
+        self.handoffs = clock._handoffs
         self._ahead_s = 0.0
         self.call_soon = self._counted_soon
         self.call_from_thread = self._counted_from_thread
@@ -133,6 +171,15 @@ class ManualEnv(RealEnv):
         wall_s = self.wall()
         self.wall = lambda: wall_s + self.clock() - started
         clock.add(self)
+
+    def attach(self, io: IoThread[RealEnv]) -> None:
+        """Set the thread that runs the loop."""
+        self._io = io
+        io.call(setattr, handoffs.this_thread, "on_wake", self._note_wake)
+
+    def _note_wake(self, loop: asyncio.AbstractEventLoop) -> None:
+        if loop is not self._loop:
+            self.handoffs.woke(loop)
 
     def _time(self) -> float:
         return boot_clock() + self._ahead_s if self._uses_real_time else self._manual.now()
@@ -172,29 +219,79 @@ class ManualEnv(RealEnv):
                 "the clock cannot be advanced from a coordinator's I/O thread", "call advance from the test itself"
             )
 
-    def settle(self) -> float:
-        """Block until the loop has run everything that is due, and return the next timer's due time or infinity."""
-        if self.io is None or not self.io.alive or self._uses_real_time:
-            return float("inf")
-        return self.io.run(self._settled())
+    def begin_advance(self) -> None:
+        # A real client does this when it checks its connection.
+        self._call_if_running(reap_closed_loops)
 
-    async def _settled(self) -> float:
-        quiet = 0
-        for _ in range(ITERATIONS_MAX):
+    def _call_if_running(self, work: Callable[..., object], *args: object) -> bool:
+        if self._io is None or not self._io.alive or self._uses_real_time:
+            return False
+        try:
+            self._io.call(work, *args)
+        except RuntimeError as error:
+            if not is_closed_loop(error):
+                raise
+            return False
+        return True
+
+    def settle(self, until: float = -math.inf) -> float:
+        """Block until the loop has run everything that is due, and return the next timer's due time or infinity.
+
+        Args:
+            until: move the clock on from timer to timer, up to this time, for as long as no work is handed off.
+        """
+        settling = _Settling(until)
+        try:
+            if self._call_if_running(self._iterate, settling):
+                while self._io is not None and self._io.alive:
+                    try:
+                        result = settling.results.get(timeout=ALIVE_CHECK_S)
+                    except queue.Empty:
+                        continue
+                    if isinstance(result, BaseException):
+                        raise result
+                    return result
+            return math.inf
+        finally:
+            # After Ctrl-C, the loop must not go on moving the clock.
+            settling.until = -math.inf
+
+    def _iterate(self, settling: _Settling) -> None:
+        """Run once in each iteration of the loop, until it has settled."""
+        # Pending asyncio tasks cannot be counted like callbacks, because they may be waiting for anything. Instead,
+        # require a few idle iterations, which gives a runnable task time to schedule a callback.
+        settling.iterations += 1
+        settling.quiet = 0 if self._pending else settling.quiet + 1
+        if settling.quiet > QUIET_ITERATIONS or settling.iterations > ITERATIONS_MAX:
+            if not self._move_clock(settling):
+                settling.results.put(self._next_due())
+                return
+            settling.iterations = settling.quiet = 0
+        try:
             now = self.clock()
             while self._timers and self._timers[0][0] <= now:
+                settling.quiet = 0
                 heapq.heappop(self._timers)[2].fire()
-                quiet = 0
-            # A user's test may have patched the name ``asyncio.sleep``.
-            await asyncio.tasks.sleep(0)
-            # Pending asyncio tasks cannot be counted like callbacks, because they may be waiting for anything. Instead,
-            # require a few idle iterations, which gives a runnable task time to schedule a callback.
-            quiet = 0 if self._pending else quiet + 1
-            if quiet >= QUIET_ITERATIONS:
-                break
+        except BaseException as error:
+            settling.results.put(error)
+        else:
+            self._loop.call_soon(self._iterate, settling)
+
+    def _move_clock(self, settling: _Settling) -> bool:
+        """Move the clock to the next timer if that is allowed, and return whether it was."""
+        clock = self._manual
+        if clock._now >= settling.until or self._uses_real_time or len(clock._envs) > 1:
+            return False
+        # In this order, because a call sends its request before it becomes idle.
+        if not self.handoffs.is_idle() or self._pending:
+            return False
+        clock._now = max(clock._now, min(self._next_due(), settling.until))
+        return True
+
+    def _next_due(self) -> float:
         while self._timers and self._timers[0][2].cancelled:
             heapq.heappop(self._timers)
-        return self._timers[0][0] if self._timers else float("inf")
+        return self._timers[0][0] if self._timers else math.inf
 
     def thaw(self) -> None:
         """Switch to real time, so that the coordinator can close without help from the test. Call this on the loop."""

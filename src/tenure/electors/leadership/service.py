@@ -23,6 +23,7 @@ from tenure.electors.runs.background import background
 from tenure.runtime import logs
 from tenure.runtime.errors import UsageError
 from tenure.runtime.forks import exit_forked_child, this_process
+from tenure.runtime.handoffs import service_loops
 from tenure.runtime.io_thread import on_io_thread, threads_stopped
 from tenure.runtime.thread_pool import ThreadPool, run_in_pool
 
@@ -61,6 +62,7 @@ class ServiceTask(ABC):
 
     def start(self) -> None:
         unstarted.note_started(self.name)
+        service_loops.get()[asyncio.get_running_loop()] = None
         inner = contextvars.copy_context()
         inner.run(_callers.set, (*_callers.get(), self))
         self.task = inner.run(asyncio.get_running_loop().create_task, self._until_closed(), name=f"tenure {self.name}")

@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from tenure.core.api.lease import AsyncLease
 from tenure.runtime import logs
+from tenure.runtime.handoffs import wake_loop
 
 logger = logs.Logger(__name__)
 
@@ -123,6 +124,6 @@ class CancelOnLoss:
 def call_loop(loop: asyncio.AbstractEventLoop, work: Callable[[], object]) -> None:
     """Run ``work`` on an event loop, from any thread. Nothing happens if the loop is closed."""
     try:
-        loop.call_soon_threadsafe(work)
+        wake_loop(loop, work)
     except RuntimeError:
         logger.debug("loop.closed: the event loop is closed, so the callback was dropped")

@@ -127,7 +127,7 @@ class CallMonitor:
         self._unsuccessful.append(invocation)
         self._pending = invocation, started, started.call
         try:
-            self.runner.start(started.call)
+            self.runner.start_tracked(started.call, claim.storage.backend.call_tracker)
         except RuntimeError as error:
             # Failing the attempt makes the lack of threads visible, and retries it after a backoff.
             invocation.finish(invocation.failure(error))
@@ -270,7 +270,7 @@ class CallMonitor:
         if observers():
             started = _Started(self.claim, tell)
             with contextlib.suppress(RuntimeError):
-                self.runner.start(started.call)
+                self.runner.start_tracked(started.call, self.claim.storage.backend.call_tracker)
                 await self._until_returned(started, limit_s)
 
     def _log_if_stopping(self) -> None:

@@ -93,7 +93,7 @@ async def _ask_for_names(job: Definition, runner: Runner, run: StoredRun) -> lis
             answers.append(error)
 
     try:
-        runner.start(UserCall(ask, lambda: loop.post(returned.set)))
+        runner.start_tracked(UserCall(ask, lambda: loop.post(returned.set)), job.io.backend.call_tracker)
     except RuntimeError as error:
         return error
     give_up_at = loop.clock() + FUNCTION_TIMEOUT_S

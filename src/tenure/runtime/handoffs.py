@@ -1,0 +1,49 @@
+"""Tells the manual clock of a user's test about the work that tenure hands to threads and event loops.
+
+The clock waits for that work before it moves on. Outside such a test, nobody listens. See ``testing/_handoffs.py``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable
+from typing import Final, Protocol
+from weakref import WeakKeyDictionary
+
+from tenure.runtime.forks import PerProcess
+
+
+class TrackedCall(Protocol):
+    """One call of the user's code."""
+
+    @property
+    def is_caller(self) -> bool:
+        """Whether the calling code is the function itself, and not a thread or task that it has started."""
+
+    def silence(self, now: float) -> float:
+        """Return which fraction of its time between two signs of life it has used up, or 0 if it gives none."""
+
+
+class CallTracker(Protocol):
+    """Follows the calls of the user's code. ``loop`` is the event loop that runs or awaits a call. Thread-safe."""
+
+    def began(self, call: TrackedCall, loop: asyncio.AbstractEventLoop | None) -> None: ...
+    def ended(self, call: TrackedCall) -> None: ...
+
+
+class _ThisThread(threading.local):
+    on_wake: Callable[[asyncio.AbstractEventLoop], object] | None = None
+
+
+this_thread: Final = _ThisThread()
+# The event loops on which a leader, latch or supervisor has been started. Unlike a ``WeakSet``, this can be copied
+# while another thread adds to it.
+service_loops: Final[PerProcess[WeakKeyDictionary[asyncio.AbstractEventLoop, None]]] = PerProcess(WeakKeyDictionary)
+
+
+def wake_loop(loop: asyncio.AbstractEventLoop, work: Callable[..., object], *args: object) -> None:
+    """Like ``loop.call_soon_threadsafe``, for a callback that the I/O thread of a backend may send."""
+    loop.call_soon_threadsafe(work, *args)
+    if (on_wake := this_thread.on_wake) is not None:
+        on_wake(loop)
