@@ -262,6 +262,22 @@ def test_clock_waits_only_for_the_first_call_for_a_key(tenure_fake: FakeCoordina
     overtaken.assert_not_called()
 
 
+def test_event_loop_that_keeps_sending_requests_lets_time_pass(tenure_fake: FakeCoordinator, overtaken: Mock) -> None:
+    async def ask() -> None:
+        while True:
+            await tenure_fake.aio.state("job")
+
+    async def main() -> None:
+        asking = asyncio.create_task(ask())
+        await asyncio.sleep(0.01)
+        await asyncio.to_thread(tenure_fake.clock.advance, 10)
+        asking.cancel()
+
+    with patch.object(Handoffs, "_iterate", autospec=True, side_effect=Handoffs._iterate) as iterations:
+        asyncio.run(main())
+    assert iterations.call_count < 2 * _handoffs.LOOP_CHECKS_MAX * _handoffs.LOOP_ITERATIONS
+
+
 def test_job_that_submits_itself_lets_time_pass(tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_handoffs, "MOMENT_MAX_S", 0.1)
 

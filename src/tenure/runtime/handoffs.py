@@ -9,9 +9,6 @@ import asyncio
 import threading
 from collections.abc import Callable
 from typing import Final, Protocol
-from weakref import WeakKeyDictionary
-
-from tenure.runtime.forks import PerProcess
 
 
 class TrackedCall(Protocol):
@@ -28,6 +25,9 @@ class TrackedCall(Protocol):
 class CallTracker(Protocol):
     """Follows the calls of the user's code. ``loop`` is the event loop that runs or awaits a call. Thread-safe."""
 
+    def serves(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Note that a leader, latch or supervisor has been started on this loop."""
+
     def began(self, call: TrackedCall, loop: asyncio.AbstractEventLoop | None) -> None: ...
     def ended(self, call: TrackedCall) -> None: ...
 
@@ -37,9 +37,6 @@ class _ThisThread(threading.local):
 
 
 this_thread: Final = _ThisThread()
-# The event loops on which a leader, latch or supervisor has been started. Unlike a ``WeakSet``, this can be copied
-# while another thread adds to it.
-service_loops: Final[PerProcess[WeakKeyDictionary[asyncio.AbstractEventLoop, None]]] = PerProcess(WeakKeyDictionary)
 
 
 def wake_loop(loop: asyncio.AbstractEventLoop, work: Callable[..., object], *args: object) -> None:

@@ -171,6 +171,8 @@ class FakeCoordinator(Coordinator):
             )
             if isinstance(io.env, ManualEnv):
                 client.call_tracker = io.env.handoffs
+                held = client.held.leases
+                io.env.has_stray_lease = lambda: node.server.table.lease_count != len(held)
             super().__init__(client)
             self._raft = client
         except BaseException:

@@ -18,7 +18,7 @@ from typing import Final
 from weakref import WeakSet
 
 from tenure.runtime.forks import monotonic
-from tenure.runtime.handoffs import TrackedCall, service_loops
+from tenure.runtime.handoffs import TrackedCall
 
 # In seconds of real time: how long the clock waits for one call or event loop, and for all the work of one moment,
 # which never ends if a job submits itself.
@@ -28,6 +28,9 @@ MOMENT_MAX_S: Final = 5.0
 # waiting for the rest of an advance after this many pauses that are shorter than ``SHORT_PAUSE_S``.
 SHORT_PAUSES_MAX: Final = 100
 SHORT_PAUSE_S: Final = 0.099
+# The same goes for an event loop that keeps sending requests by itself, as a supervisor does if ``asyncio.sleep`` is a
+# mock. This is how often the loops may be checked at one moment without any sign of a call.
+LOOP_CHECKS_MAX: Final = 100
 # Nothing announces a heartbeat, or that an event loop has stopped.
 POLL_S: Final = 0.002
 # An event loop does not say whether it has more to do. This many iterations take tenure from any callback to its next
@@ -58,6 +61,7 @@ class Handoffs:
         self._clock = clock
         self._changed = threading.Condition()
         self._calls: dict[TrackedCall, _Call] = {}
+        self._service_loops: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
         # The loops that have been sent a callback, and those that are being checked for whether they have run it.
         self._woken: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
         self._checked: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
@@ -66,15 +70,22 @@ class Handoffs:
         self._own_loop: asyncio.AbstractEventLoop | None = None
         self._has_given_up = False
         self._short_pauses = 0
+        self._loop_checks = 0
         self._moment = math.nan
         self._moment_ends_at = 0.0
         self._deadlines: dict[object, float] = {}
 
     # These methods report work.
 
+    def serves(self, loop: asyncio.AbstractEventLoop) -> None:
+        with self._changed:
+            self._service_loops.add(loop)
+            self._woken.add(loop)
+
     def began(self, call: TrackedCall, loop: asyncio.AbstractEventLoop | None) -> None:
         with self._changed:
             self._calls[call] = _Call(loop)
+            self._loop_checks = 0
 
     def ended(self, call: TrackedCall) -> None:
         with self._changed:
@@ -103,6 +114,7 @@ class Handoffs:
                 if call.is_caller:
                     state.is_waiting = is_waiting
                     if not state.is_overtaken:
+                        self._loop_checks = 0
                         self._note_change()
 
     def _note_change(self) -> None:
@@ -117,8 +129,8 @@ class Handoffs:
             self._has_given_up = False
             self._short_pauses = 0
             self._moment = math.nan
-            # The test may have started or closed a service just now.
-            self._woken.update(loop for ref in service_loops.get().keyrefs() if (loop := ref()) and loop.is_running())
+            # The test may have closed a service or set its ``stop`` just now.
+            self._woken.update(loop for loop in self._service_loops if loop.is_running())
 
     def end_advance(self) -> None:
         with self._changed:
@@ -137,8 +149,9 @@ class Handoffs:
             if self._moment != self._clock():
                 self._moment = self._clock()
                 self._moment_ends_at = monotonic() + MOMENT_MAX_S
+                self._loop_checks = 0
                 self._deadlines.clear()
-            if monotonic() >= self._moment_ends_at:
+            if monotonic() >= self._moment_ends_at or self._loop_checks > LOOP_CHECKS_MAX:
                 self._has_given_up = True
             while not self._has_given_up and (busy := self._busy()):
                 self._check_woken_loops()
@@ -186,6 +199,7 @@ class Handoffs:
             except RuntimeError:
                 continue
             self._checked.add(loop)
+            self._loop_checks += 1
 
     def _iterate(self, loop: asyncio.AbstractEventLoop, left: int) -> None:
         if left:

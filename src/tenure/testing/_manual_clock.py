@@ -25,6 +25,7 @@ from tenure.runtime.io_thread import IoThread
 from tenure.runtime.threads import SimpleQueue
 from tenure.runtime.waiters import ALIVE_CHECK_S, reap_closed_loops
 from tenure.testing._handoffs import Handoffs
+from tenure.testing._quiet import LEAD_S, QUIET_S, Purpose
 
 START_S: Final = 1000.0
 # If the loop is still busy after this many iterations without time passing, stop waiting for it to become idle.
@@ -139,6 +140,9 @@ class _Settling:
     """One call of ``ManualEnv.settle``."""
 
     until: float
+    # When there last was activity, and until when polls are postponed. See ``_quiet.py``.
+    active_at: float
+    quiet_until: float = -math.inf
     results: SimpleQueue[float | BaseException] = field(default_factory=SimpleQueue)
     # The loop's iterations since the clock last moved, and how many of the latest ones had nothing to do.
     iterations: int = 0
@@ -161,6 +165,10 @@ class ManualEnv(RealEnv):
         self._pending: deque[None] = deque()
         self._uses_real_time = False
         self._thread = 0
+        self._postponed: list[_Timer] = []
+        self._has_request = False
+        # Whether the node has a lease that this client does not hold. Only a poll might notice its expiry.
+        self.has_stray_lease: Callable[[], bool] = lambda: True
         self._io: IoThread[RealEnv] | None = None
         self.handoffs = clock._handoffs
         self._ahead_s = 0.0
@@ -201,6 +209,8 @@ class ManualEnv(RealEnv):
         return self._loop.call_soon(self._run, fn, args)
 
     def _counted_from_thread(self, fn: Callable[..., object], *args: object) -> None:
+        if self._postponed or threading.get_ident() != self._thread:
+            self._has_request = True
         self._pending.append(None)
         try:
             self._loop.call_soon_threadsafe(self._run, fn, args)
@@ -240,7 +250,7 @@ class ManualEnv(RealEnv):
         Args:
             until: move the clock on from timer to timer, up to this time, for as long as no work is handed off.
         """
-        settling = _Settling(until)
+        settling = _Settling(until, self.clock())
         try:
             if self._call_if_running(self._iterate, settling):
                 while self._io is not None and self._io.alive:
@@ -262,31 +272,81 @@ class ManualEnv(RealEnv):
         # require a few idle iterations, which gives a runnable task time to schedule a callback.
         settling.iterations += 1
         settling.quiet = 0 if self._pending else settling.quiet + 1
-        if settling.quiet > QUIET_ITERATIONS or settling.iterations > ITERATIONS_MAX:
-            if not self._move_clock(settling):
-                settling.results.put(self._next_due())
-                return
-            settling.iterations = settling.quiet = 0
+        if self._has_request:
+            self._has_request = False
+            self._note_activity(settling)
+        # While the polls are postponed, only upkeep runs, which uses no tasks.
+        needed = 0 if self._postponed else QUIET_ITERATIONS
         try:
+            if settling.quiet > needed or settling.iterations > ITERATIONS_MAX:
+                if not self._go_on(settling):
+                    settling.results.put(self._next_due())
+                    return
+                settling.iterations = settling.quiet = 0
             now = self.clock()
             while self._timers and self._timers[0][0] <= now:
                 settling.quiet = 0
-                heapq.heappop(self._timers)[2].fire()
+                self._fire(heapq.heappop(self._timers)[2], settling)
         except BaseException as error:
+            self._resume_polls()
             settling.results.put(error)
         else:
             self._loop.call_soon(self._iterate, settling)
 
-    def _move_clock(self, settling: _Settling) -> bool:
-        """Move the clock to the next timer if that is allowed, and return whether it was."""
+    def _go_on(self, settling: _Settling) -> bool:
+        """Move the clock to the next timer if that is allowed. Return False if the loop has settled."""
         clock = self._manual
-        if clock._now >= settling.until or self._uses_real_time or len(clock._envs) > 1:
-            return False
+        may_move = clock._now < settling.until and len(clock._envs) == 1 and not self._uses_real_time
         # In this order, because a call sends its request before it becomes idle.
-        if not self.handoffs.is_idle() or self._pending:
-            return False
-        clock._now = max(clock._now, min(self._next_due(), settling.until))
+        if not may_move or not self.handoffs.is_idle() or self._pending:
+            has_polls = bool(self._postponed)
+            self._note_activity(settling)
+            return has_polls
+        if clock._now - settling.active_at >= QUIET_S and settling.quiet_until == -math.inf:
+            self._plan_quiet(settling)
+        due = min(self._next_due(), settling.until)
+        if clock._now < settling.quiet_until <= due:
+            clock._now = settling.quiet_until
+            self._note_activity(settling)
+        else:
+            clock._now = max(clock._now, due)
         return True
+
+    def _fire(self, timer: _Timer, settling: _Settling) -> None:
+        if timer.cancelled:
+            return
+        purpose = Purpose(timer.fn, timer.args)
+        if purpose.is_poll and self.clock() < settling.quiet_until:
+            self._postponed.append(timer)
+            return
+        if purpose.is_activity:
+            self._note_activity(settling)
+        timer.fire()
+
+    def _plan_quiet(self, settling: _Settling) -> None:
+        """Postpone the polls until shortly before the next activity, if there is time for that."""
+        now = self.clock()
+        activity_at = settling.until
+        for due, _, timer in self._timers:
+            if not timer.cancelled:
+                purpose = Purpose(timer.fn, timer.args)
+                activity_at = min(activity_at, due if purpose.is_activity else now + purpose.quiet_for_s())
+        if activity_at - LEAD_S > now and not self.has_stray_lease():
+            settling.quiet_until = activity_at - LEAD_S
+        else:
+            settling.active_at = now
+
+    def _note_activity(self, settling: _Settling) -> None:
+        settling.active_at = self.clock()
+        settling.quiet_until = -math.inf
+        self._resume_polls()
+
+    def _resume_polls(self) -> None:
+        timers, self._postponed = self._postponed, []
+        for timer in timers:
+            Purpose(timer.fn, timer.args).note_delay(self.clock() - timer.due)
+            timer.due = self.clock()
+            heapq.heappush(self._timers, (timer.due, next(self._numbers), timer))
 
     def _next_due(self) -> float:
         while self._timers and self._timers[0][2].cancelled:
@@ -298,6 +358,7 @@ class ManualEnv(RealEnv):
         if self._uses_real_time:
             return
         self._manual.remove(self)
+        self._resume_polls()
         self._ahead_s = self.clock() - boot_clock()
         self._uses_real_time = True
         timers, self._timers = self._timers, []

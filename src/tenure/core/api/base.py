@@ -18,6 +18,7 @@ from tenure.runtime.call_loop import Call
 from tenure.runtime.env import boot_clock, default_node_id
 from tenure.runtime.errors import UsageError, closed_error
 from tenure.runtime.forks import PerProcess
+from tenure.runtime.handoffs import CallTracker
 from tenure.runtime.steps import without_loop
 
 P = ParamSpec("P")
@@ -78,6 +79,14 @@ class Backends:
     def closed(self) -> bool:
         backend = self._per_process.peek()
         return self._closed if backend is None else backend.loop.closing
+
+    @property
+    def call_tracker(self) -> CallTracker | None:
+        """See ``Backend.call_tracker``. This never opens a backend."""
+        if self.redirect is not None:
+            return self.redirect.call_tracker
+        backend = self._per_process.peek()
+        return None if backend is None else backend.call_tracker
 
     def rollout_ready(self) -> bool:
         try:

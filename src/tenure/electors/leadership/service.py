@@ -23,7 +23,7 @@ from tenure.electors.runs.background import background
 from tenure.runtime import logs
 from tenure.runtime.errors import UsageError
 from tenure.runtime.forks import exit_forked_child, this_process
-from tenure.runtime.handoffs import service_loops
+from tenure.runtime.handoffs import CallTracker
 from tenure.runtime.io_thread import on_io_thread, threads_stopped
 from tenure.runtime.thread_pool import ThreadPool, run_in_pool
 
@@ -47,8 +47,9 @@ class ServiceTask(ABC):
         closing: whether ``stop`` was called.
     """
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, call_tracker: CallTracker | None = None) -> None:
         self.name = name
+        self._call_tracker = call_tracker
         self.closing = False
         self.task: asyncio.Task[None] | None = None
 
@@ -62,7 +63,8 @@ class ServiceTask(ABC):
 
     def start(self) -> None:
         unstarted.note_started(self.name)
-        service_loops.get()[asyncio.get_running_loop()] = None
+        if self._call_tracker is not None:
+            self._call_tracker.serves(asyncio.get_running_loop())
         inner = contextvars.copy_context()
         inner.run(_callers.set, (*_callers.get(), self))
         self.task = inner.run(asyncio.get_running_loop().create_task, self._until_closed(), name=f"tenure {self.name}")

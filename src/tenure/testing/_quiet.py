@@ -1,0 +1,74 @@
+"""Lets a ``ManualClock`` skip the polls that cannot find anything, because nothing has happened.
+
+::
+
+    activity        QUIET_S later                                 LEAD_S before the next activity
+       |-- polls run --|---------------- polls are postponed ----------------|-- polls run --|
+
+Each timer is one of three kinds. A *poll* looks for changes, or repeats a report that has not changed. *Upkeep* keeps
+leases alive and watches deadlines. It is never postponed, so every lease has exactly its usual deadline. Any other
+timer is *activity*, so a timer that this module does not know can only make the clock slow. The beginning and the end
+of an advance are activity too, and so is any request while polls are postponed.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable
+from typing import Any, Final
+
+from tenure.cluster.client.link.timeouts import Deadlines
+from tenure.cluster.client.renewal import Session
+from tenure.cluster.server.server import Server
+from tenure.electors.leadership.watchdog import Watchdog
+from tenure.electors.reports.step_downs import StepDownPoll
+from tenure.electors.reports.writer import ReportWriter
+from tenure.jobs.worker.cleaner import Cleaner
+from tenure.jobs.worker.dispatcher import JobDispatcher
+from tenure.jobs.worker.periodic import PeriodicTask
+from tenure.jobs.worker.rescuer import Rescuer
+from tenure.jobs.worker.ring import Ring
+
+# Long enough for every poll to see the effects of the last activity. The slowest takes 50 seconds.
+QUIET_S: Final = 60.0
+# Long enough for the report and the frequent polls to be back in their usual rhythm.
+LEAD_S: Final = 15.0
+
+_POLLS: Final[set[object]] = {
+    StepDownPoll._begin_poll,
+    ReportWriter._begin_write,
+    JobDispatcher._poll,
+    JobDispatcher._keep_up,
+    Ring._refresh,
+    Rescuer._wake_resolved,
+    Cleaner._sweep,
+}
+_UPKEEP: Final[set[object]] = {Session._renew, Session._check_expiry, Server._sweep, Deadlines._fire, Watchdog.check}
+
+
+class Purpose:
+    """What a timer that calls ``fn(*args)`` is for."""
+
+    __slots__ = ("_owner", "is_activity", "is_poll")
+
+    def __init__(self, fn: Callable[..., object], args: tuple[object, ...]) -> None:
+        method: Any = fn
+        if args and isinstance(args[0], weakref.WeakMethod):
+            method = args[0]()
+        elif isinstance(task := getattr(fn, "__self__", None), PeriodicTask):
+            method = task._work
+        function = getattr(method, "__func__", None)
+        self._owner = getattr(method, "__self__", None)
+        self.is_poll = function in _POLLS
+        self.is_activity = not self.is_poll and function not in _UPKEEP
+
+    def quiet_for_s(self) -> float:
+        """Return for how long a poll has nothing to do if nothing else happens."""
+        if isinstance(cleaner := self._owner, Cleaner) and cleaner._jobs:
+            return min(served.sweep_at for served in cleaner._jobs) - cleaner._storage.earliest()
+        return float("inf")
+
+    def note_delay(self, seconds: float) -> None:
+        """Note that a poll was postponed. A report would otherwise say that its process had been away."""
+        if isinstance(self._owner, ReportWriter):
+            self._owner._written_at += seconds
