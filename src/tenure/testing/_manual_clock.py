@@ -60,7 +60,7 @@ class ManualClock:
     def advance(self, seconds: float | timedelta) -> None:
         """Advance the clock, firing the timers of all coordinators that use it in order.
 
-        Whenever tenure calls the function of a started leader, latch, supervisor or job, the clock stands still until
+        Whenever tenure calls the function of a started leader, latch or job, the clock stands still until
         that function returns, or waits for ``stop`` or a coordinator. If it does neither within a second of real time,
         the clock goes on without it. The clock does not wait for the event loop that calls this method, or for your own
         threads and tasks, so use ``eventually`` for those.
