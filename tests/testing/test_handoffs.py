@@ -246,6 +246,16 @@ def test_leader_without_a_pause_lets_time_pass(tenure_fake: FakeCoordinator, wor
         assert tenure_fake.clock.now() == START_S + 10
 
 
+def test_loop_with_short_waits_does_not_time_out(tenure_fake: FakeCoordinator) -> None:
+    def consume(stop: threading.Event) -> None:
+        while not stop.wait(0.01):
+            tenure.heartbeat()
+
+    with tenure.leader(tenure_fake, "consumer", timeout=10)(consume) as leader:
+        tenure_fake.clock.advance(600)
+        assert leader.is_leader
+
+
 def test_clock_waits_only_for_the_first_call_for_a_key(tenure_fake: FakeCoordinator, overtaken: Mock) -> None:
     calls: list[str] = []
     go_on = threading.Event()
@@ -255,8 +265,12 @@ def test_clock_waits_only_for_the_first_call_for_a_key(tenure_fake: FakeCoordina
         if len(calls) > 1:
             go_on.wait()
 
+    def has_called_twice() -> bool:
+        tenure_fake.clock.advance(1)
+        return len(calls) > 1
+
     with tenure.Supervisor(tenure_fake, lambda: ["acme"], total, name="totals", pause=0.01):
-        eventually(lambda: len(calls) > 1 or tenure_fake.clock.advance(1), 60)
+        eventually(has_called_twice, 60)
         tenure_fake.clock.advance(10)
         go_on.set()
     overtaken.assert_not_called()

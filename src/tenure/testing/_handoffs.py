@@ -68,6 +68,7 @@ class Handoffs:
         self._overtaken_loops: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
         # The loop of the thread that advances the clock, which cannot run meanwhile.
         self._own_loop: asyncio.AbstractEventLoop | None = None
+        # Whether all work counts as overtaken for the rest of this advance, because it never rests.
         self._has_given_up = False
         self._short_pauses = 0
         self._loop_checks = 0
@@ -140,9 +141,8 @@ class Handoffs:
     def is_idle(self, since: int | None = None) -> bool:
         """Return whether the clock may move. ``since`` is a value of ``changes`` that must still be current."""
         with self._changed:
-            if self._has_given_up:
-                return True
-            return since in (None, self.changes) and not self._busy()
+            is_unchanged = since in (None, self.changes) or self._has_given_up
+            return is_unchanged and not self._busy()
 
     def wait_until_idle(self) -> None:
         with self._changed:
@@ -153,11 +153,11 @@ class Handoffs:
                 self._deadlines.clear()
             if monotonic() >= self._moment_ends_at or self._loop_checks > LOOP_CHECKS_MAX:
                 self._has_given_up = True
-            while not self._has_given_up and (busy := self._busy()):
+            while busy := self._busy():
                 self._check_woken_loops()
                 now = monotonic()
                 first = min(busy, key=lambda each: self._deadlines.setdefault(each, now + PATIENCE_S))
-                if now >= self._moment_ends_at:
+                if now >= self._moment_ends_at and not self._has_given_up:
                     self._has_given_up = True
                 elif now >= self._deadlines[first]:
                     self._overtake(first)
@@ -165,7 +165,8 @@ class Handoffs:
                     self._changed.wait(POLL_S)
 
     def _busy(self) -> list[TrackedCall | asyncio.AbstractEventLoop]:
-        loops = filter(self._can_run, (*self._woken, *self._checked)) if self._woken or self._checked else ()
+        has_loops = bool(self._woken or self._checked) and not self._has_given_up
+        loops = filter(self._can_run, (*self._woken, *self._checked)) if has_loops else ()
         return [*loops, *(call for call, state in self._calls.copy().items() if self._is_busy(call, state))]
 
     def _can_run(self, loop: asyncio.AbstractEventLoop) -> bool:
@@ -174,7 +175,7 @@ class Handoffs:
     def _is_busy(self, call: TrackedCall, state: _Call) -> bool:
         if state.is_waiting() or (state.loop is not None and not self._can_run(state.loop)):
             return False
-        if not state.is_overtaken:
+        if not state.is_overtaken and not self._has_given_up:
             return True
         # A loop that works in real time must not time out merely because the clock is faster than its heartbeats.
         is_overdue = call.silence(self._clock()) > SILENCE_MAX
@@ -186,7 +187,7 @@ class Handoffs:
         if isinstance(work, asyncio.AbstractEventLoop):
             self._overtaken_loops.add(work)
         elif (state := self._calls.get(work)) is not None:
-            state.is_silent = state.is_overtaken
+            state.is_silent = state.is_overtaken or self._has_given_up
             state.is_overtaken = True
 
     def _check_woken_loops(self) -> None:
