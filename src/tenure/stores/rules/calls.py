@@ -103,3 +103,8 @@ def restore(summary: StoredHolder, times: dict[str, Any], others: Sequence[Store
         summary._replace(id=stamp.id, slot=slot, max_leaders=times["max_leaders"], stamp=stamp)
         for stamp, slot in zip(stamps, slots, strict=False)
     ]
+
+
+def with_whole(holders: tuple[StoredHolder, ...], call: StoredHolder) -> tuple[StoredHolder, ...]:
+    """Return the holders with ``call`` in place of what ``restore`` has made of it, if it was in a summary."""
+    return tuple(call._replace(slot=each.slot) if each.id == call.stamp.id else each for each in holders)

@@ -11,7 +11,7 @@ from tenure.core.arguments import AcquireSpec
 from tenure.core.values import Outcome
 from tenure.stores.rules import waiters
 from tenure.stores.rules.bodies import NameBody, StoredEvent, StoredWaiter
-from tenure.stores.rules.calls import call_stamp
+from tenure.stores.rules.calls import call_stamp, with_whole
 from tenure.stores.rules.documents import SLACK_S, WAKE_ALL, Blocked, Draft
 from tenure.stores.rules.holders import Stamp, StoredHolder
 from tenure.stores.rules.leases import Hold, LeaseRules
@@ -53,7 +53,7 @@ class Acquisition:
         queued: whether an attempt may have added this request to the queue of waiters.
         slots: the free slots that the last attempt found. That attempt tried to acquire the first one.
         blocked: the slots that were found to be blocked by a fenced transaction.
-        was_slow: an earlier attempt has admitted a rate limit's call, but took longer than ``CALL_CONFIRM_S``.
+        slow_call: the rate limit's call that an earlier attempt has admitted, if that took over ``CALL_CONFIRM_S``.
     """
 
     name: str
@@ -63,7 +63,7 @@ class Acquisition:
     queued: bool = False
     slots: list[int] = field(default_factory=list)
     blocked: set[int] = field(default_factory=set)
-    was_slow: bool = False
+    slow_call: StoredHolder | None = None
 
     @property
     def node(self) -> str:
@@ -113,8 +113,8 @@ class GrantRules:
             yield from self.withdraw(request)
             return Refusal("again")
         if entry.ended:
-            if not request.was_slow and clock() - request.tokens[entry.token][0] > CALL_CONFIRM_S:
-                request.was_slow = True
+            if request.slow_call is None and clock() - request.tokens[entry.token][0] > CALL_CONFIRM_S:
+                request.slow_call = entry
                 return Refusal("again")
             # The call only starts now.
             self._documents.time_from_now(entry.stamp)
@@ -183,6 +183,8 @@ class GrantRules:
         body = draft.body
         if draft.seen.epoch != epoch:
             return Refusal("again")
+        if request.slow_call is not None:
+            body.holders = with_whole(body.holders, request.slow_call)
         self._names.prune(body, spare=request.id)
         if mine := holder(body, request.id):
             # This request already holds the lease. Either the response to an earlier attempt was lost or slow, or
