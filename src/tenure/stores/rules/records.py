@@ -92,7 +92,8 @@ class RecordWrite:
         last = self._presumed_state(documents) if hold is None else self._last_write(rules, hold)
         while last is not None and (yield from documents.pause_for_priority(key, last.body, race)):
             # A presumed state is worth a try even now, but the check of a lease may have become too old.
-            last = last if hold is None else None
+            if hold is not None:
+                last = None
         seen = last.seen if last else (yield from documents.read(key))
         while True:
             body = last.body if last else _decoded(documents, key, seen)
