@@ -583,15 +583,17 @@ def test_delayed_run_of_newer_release_does_not_block_the_others(tenure_fake: Fak
 # Mistakes in the function.
 
 
-@pytest.mark.parametrize(("result", "most"), [("", 100), ("x" * 4000, 12)], ids=["count", "size"])
+@pytest.mark.parametrize(
+    ("result", "most", "why"), [("", 100, "has 100 already"), ("x" * 4000, 12, "return less")], ids=["count", "size"]
+)
 def test_step_without_room_for_its_result_is_not_called(
-    tenure_local: tenure.Coordinator, result: str, most: int
+    tenure_local: tenure.Coordinator, result: str, most: int, why: str
 ) -> None:
     done: list[object] = []
     job = tenure.job(tenure_local, "job")(
         lambda run: [done.append(run.step(str(number), lambda key: result)) for number in range(200)]  # type: ignore[func-returns-value]
     )
-    assert ("no room" in str(job.run("a").error), len(done)) == (True, most)
+    assert (why in str(job.run("a").error), len(done)) == (True, most)
 
 
 async def _never(key: str) -> None:
