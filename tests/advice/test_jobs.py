@@ -71,6 +71,15 @@ def test_command_for_the_children_of_a_second_attempt_lists_one_night_or_says_th
     assert ("monday" in listed, "also cover 2 runs" in shown) == (not is_exact, not is_exact)
 
 
+def test_parent_names_the_failures_of_its_children(shop: tenure.Coordinator, operator: Operator) -> None:
+    mail = tenure.job(shop, "mail")(lambda run: 1 / 0)
+    parent = tenure.job(shop, "mails", every=0.1)(lambda run: mail.submit("ada"))
+    with parent, mail:
+        eventually(lambda: shop.jobs.failures("mail"), WITHIN_S)
+        shown = operator.sees("jobs failures mail'", lambda: operator.run("jobs show mails", None))
+    assert "ZeroDivisionError" in operator.follow("jobs failures", shown.splitlines()[-1])
+
+
 def test_lists_pile_up_behind_a_paused_job(
     shop: tenure.Coordinator, operator: Operator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
