@@ -242,8 +242,32 @@ def test_blocked_event_loop_is_waited_for_only_once(tenure_fake: FakeCoordinator
 def test_leader_without_a_pause_lets_time_pass(tenure_fake: FakeCoordinator, work: Work) -> None:
     with tenure.leader(tenure_fake, "busy", pause=0)(work.note):
         tenure_fake.clock.advance(10)
-        assert work.times.count(0) >= _handoffs.SHORT_PAUSES_MAX
+        assert work.times[0] == 0
         assert tenure_fake.clock.now() == START_S + 10
+
+
+def test_clock_waits_only_for_the_first_call_without_a_pause(
+    tenure_fake: FakeCoordinator, work: Work, overtaken: Mock
+) -> None:
+    go_on = threading.Event()
+
+    def consume() -> None:
+        if work.times:
+            go_on.wait()
+        work.blocking()
+
+    with tenure.leader(tenure_fake, "consumer", pause=0)(consume):
+        tenure_fake.clock.advance(10)
+        go_on.set()
+    assert work.times[0] == 0
+    overtaken.assert_not_called()
+
+
+@pytest.mark.parametrize("pause", [0, 0.05])
+def test_leader_with_short_pauses_does_not_time_out(tenure_fake: FakeCoordinator, work: Work, pause: float) -> None:
+    with tenure.leader(tenure_fake, "consumer", pause=pause, timeout=10)(work.blocking) as leader:
+        tenure_fake.clock.advance(300)
+        assert leader.is_leader
 
 
 def test_loop_with_short_waits_does_not_time_out(tenure_fake: FakeCoordinator) -> None:

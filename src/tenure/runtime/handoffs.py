@@ -19,7 +19,7 @@ class TrackedCall(Protocol):
         """Whether the calling code is the function itself, and not a thread or task that it has started."""
 
     def silence(self, now: float) -> float:
-        """Return which fraction of its time between two signs of life it has used up, or 0 if it gives none."""
+        """Return which fraction of the time until it has to return, or give a sign of life, it has used up."""
 
 
 class CallTracker(Protocol):
@@ -28,7 +28,9 @@ class CallTracker(Protocol):
     def serves(self, loop: asyncio.AbstractEventLoop) -> None:
         """Note that a leader, latch or supervisor has been started on this loop."""
 
-    def began(self, call: TrackedCall, loop: asyncio.AbstractEventLoop | None) -> None: ...
+    def began(self, call: TrackedCall, loop: asyncio.AbstractEventLoop | None, *, holds_clock: bool = True) -> None:
+        """Note a new call. Without ``holds_clock``, the clock waits for it only to keep it from timing out."""
+
     def ended(self, call: TrackedCall) -> None: ...
 
 

@@ -24,7 +24,7 @@ from tenure.runtime.handoffs import TrackedCall
 # which never ends if a job submits itself.
 PATIENCE_S: Final = 1.0
 MOMENT_MAX_S: Final = 5.0
-# A leader with ``pause=0``, or a loop with ``stop.wait(0.001)``, would hold up the clock too. So the clock stops
+# A leader with ``pause=0.001``, or a loop with ``stop.wait(0.001)``, would hold up the clock too. So the clock stops
 # waiting for the rest of an advance after this many pauses that are shorter than ``SHORT_PAUSE_S``.
 SHORT_PAUSES_MAX: Final = 100
 SHORT_PAUSE_S: Final = 0.099
@@ -36,7 +36,7 @@ POLL_S: Final = 0.002
 # An event loop does not say whether it has more to do. This many iterations take tenure from any callback to its next
 # request or call.
 LOOP_ITERATIONS: Final = 20
-# The clock waits for the next heartbeat of an overtaken call that has used up this fraction of its time for one.
+# The clock waits for the return or next heartbeat of an overtaken call that has used up this fraction of its time.
 SILENCE_MAX: Final = 0.5
 
 
@@ -83,9 +83,9 @@ class Handoffs:
             self._service_loops.add(loop)
             self._woken.add(loop)
 
-    def began(self, call: TrackedCall, loop: asyncio.AbstractEventLoop | None) -> None:
+    def began(self, call: TrackedCall, loop: asyncio.AbstractEventLoop | None, *, holds_clock: bool = True) -> None:
         with self._changed:
-            self._calls[call] = _Call(loop)
+            self._calls[call] = _Call(loop, is_overtaken=not holds_clock)
             self._loop_checks = 0
 
     def ended(self, call: TrackedCall) -> None:
@@ -177,7 +177,7 @@ class Handoffs:
             return False
         if not state.is_overtaken and not self._has_given_up:
             return True
-        # A loop that works in real time must not time out merely because the clock is faster than its heartbeats.
+        # Work in real time must not time out merely because the clock is faster than its calls or heartbeats.
         is_overdue = call.silence(self._clock()) > SILENCE_MAX
         state.is_silent = state.is_silent and is_overdue
         return is_overdue and not state.is_silent
