@@ -54,6 +54,7 @@ REPLACED_IN_TESTS = {
     "tenure.recipes.MigrationGate": "tenure.MigrationGate",
     "step_table.CREATE.": "step_table.CREATE_STEPS.",
     "replica.replica import REPORT_WAITING_S": "replica.readiness import REPORT_WAITING_S",
+    "tenure.jobs.submission.threading": "tenure.jobs.adding.threading",
     # The check tenure.W004 is gone.
     '"tenure.E001 tenure.W004", "tenure.E001", "tenure.W002", "tenure.W004"]': (
         '"tenure.E001", "tenure.E001", "tenure.W002", ""]'
