@@ -64,6 +64,7 @@ def test_the_latest_release_shares_a_sqlite_file_with_this_one() -> None:
 
 
 def test_checkout_without_the_latest_release_skips_the_trial(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    subprocess.run(["git", "init", "--quiet", "--bare", tmp_path], check=True)
     monkeypatch.setenv("GIT_DIR", str(tmp_path))
     status, output = upgrade()
     assert status == 0, output
