@@ -177,7 +177,8 @@ def test_forged_record_ends_the_connection_without_an_error_in_the_caller(link: 
     link.theirs.sendall(record[:-1] + bytes([record[-1] ^ 1]))
     assert link.ask() == b""
     assert link.wakes_io_thread()
-    with pytest.raises(OSError, match=r"TLS: .*bad record mac"):
+    # The wording depends on the version of OpenSSL.
+    with pytest.raises(OSError, match=r"TLS: (.*bad record mac|record layer failure)$"):
         link.shared.read()
 
 
