@@ -42,6 +42,10 @@ TESTS = (
     *WITHOUT_TIMED_TESTS,
     # QEMU ignores the limit on a process's memory.
     "--ignore=tests/ext/table/test_memory.py",
+    # These need the git history, which the copy does not have.
+    "--ignore-glob=tests/formats/test_released_*.py",
+    "--deselect=tests/formats/test_earlier_samples.py::test_earlier_samples_are_those_of_their_commit",
+    "--deselect=tests/formats/test_earlier_samples.py::test_no_sample_of_the_release_has_been_changed_or_removed",
     # These would spend many minutes in the tests' own Python code. Shorter tests use the same model and simulated disk.
     "--ignore=tests/ext/table/test_mutants.py",
     "--deselect=tests/ext/table/test_property.py::test_table_and_model_agree_on_long_scripts",
