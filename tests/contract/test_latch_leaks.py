@@ -71,6 +71,7 @@ class GrantHook:
 
     def __init__(self, coordinator: Any) -> None:
         self._coordinator = coordinator
+        self._backends = coordinator._backends
         self.monotonic = coordinator.blocking.monotonic
         self.close: Callable[[], object] = lambda: None
 
