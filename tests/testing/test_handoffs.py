@@ -153,6 +153,20 @@ def test_wait_for_stop_does_not_hold_up_the_clock(tenure_fake: FakeCoordinator, 
     overtaken.assert_not_called()
 
 
+def test_wait_for_stop_lasts_while_the_test_mocks_events(tenure_fake: FakeCoordinator, work: Work) -> None:
+    def poll(stop: threading.Event) -> None:
+        with patch("threading.Event"):
+            stop.wait(60)
+        work.note()
+        stop.wait()
+
+    with tenure.leader(tenure_fake, "poller")(poll):
+        tenure_fake.clock.advance(0)
+        assert work.times == []
+        tenure_fake.clock.advance(100)
+        assert work.times == [60]
+
+
 def test_wait_for_a_lease_does_not_hold_up_the_clock(tenure_fake: FakeCoordinator, work: Work, overtaken: Mock) -> None:
     def export() -> None:
         with tenure.Lock(tenure_fake, "table"):
