@@ -29,7 +29,7 @@ from tenure.core.backend import TIMEOUT_S, Backend, EventPage, Grants, Loss, Pag
 from tenure.core.facts import BackendFacts
 from tenure.core.group_admin import GroupAdmin
 from tenure.core.held_leases import HeldLeases
-from tenure.core.index import Indexed, QueueSize, Taken, Want
+from tenure.core.index import NUMBER_MAX, Indexed, QueueSize, Taken, Want
 from tenure.core.lease_state import LeaseSession, LeaseState
 from tenure.core.limits import NODE_ID_MAX_BYTES
 from tenure.core.promises import Promises
@@ -210,7 +210,10 @@ class RaftBackend(Backend):
     def take(self, wants: Sequence[Want], timeout_s: float) -> Call[list[Taken]]:
         return self.request(index_requests.take(self.dispatcher, wants), timeout_s)
 
-    def indexed(self, prefix: str, after: tuple[str, int, str], limit: int, timeout_s: float) -> Call[list[Indexed]]:
+    def indexed(
+        self, prefix: str, after: tuple[str, int, str], limit: int, timeout_s: float, level: int = NUMBER_MAX
+    ) -> Call[list[Indexed]]:
+        # The protocol has no argument for the level. A group keeps the details of only a limited number of runs.
         return index_requests.IndexedRequest(self.dispatcher, prefix, after, limit, timeout_s)
 
     def queue_sizes(self, prefix: str, timeout_s: float) -> Call[dict[str, QueueSize]]:

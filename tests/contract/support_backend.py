@@ -257,7 +257,7 @@ class PlainBackend(Backend):
 
         return Step(self.loop, lambda: [answer(want) for want in wants])
 
-    def indexed(self, prefix: str, after: tuple[str, int, str], limit: int, timeout_s: float) -> Step:
+    def indexed(self, prefix: str, after: tuple[str, int, str], limit: int, timeout_s: float, level: int = 0) -> Step:
         def page() -> list[Indexed]:
             entries = self._index.listed(prefix, after, limit)
             return [Indexed(*each[:3], self._records[each.key.encode()][0]) for each in entries]

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from tenure.core.backend import Backend, Write
-from tenure.core.index import INDEXED_PREFIX, TAKE_MAX, Indexed, Position, Taken, Want
+from tenure.core.index import INDEXED_PREFIX, NUMBER_MAX, TAKE_MAX, Indexed, Position, Taken, Want
 from tests.support import eventually
 
 TIMEOUT_S = 30.0
@@ -48,8 +48,10 @@ class Client:
     def keys(self, taken: Taken) -> list[str]:
         return [key.removeprefix(self.key("")) for key, _ in taken.records]
 
-    def indexed(self, prefix: str = "", after: tuple[str, int, str] = START, limit: int = TAKE_MAX) -> list[Indexed]:
-        return self.backend.run(self.backend.indexed(self.prefix + prefix, after, limit, TIMEOUT_S))
+    def indexed(
+        self, prefix: str = "", after: tuple[str, int, str] = START, limit: int = TAKE_MAX, level: int = NUMBER_MAX
+    ) -> list[Indexed]:
+        return self.backend.run(self.backend.indexed(self.prefix + prefix, after, limit, TIMEOUT_S, level))
 
     def places(self, rows: list[Indexed]) -> list[tuple[str, int, str]]:
         return [(row.queue.removeprefix(self.prefix), row.time, row.key.removeprefix(self.key(""))) for row in rows]

@@ -66,6 +66,19 @@ def test_listing_is_ordered_by_queue_time_and_key(one: Client, other: Client) ->
     assert other.indexed("a/", after=rows[-1][:3]) == []
 
 
+@pytest.mark.parametrize("limit", [1, 3, 20])
+def test_listing_up_to_a_level_has_every_record_with_at_most_that_level(one: Client, limit: int) -> None:
+    levels = [2, 0, 1, 2, 2, 2, 2, 2, 1, 0, 2]
+    for time, level in enumerate(levels):
+        one.put(f"k{time}", "ab"[time // 6], time, level)
+    rows = page = one.indexed(limit=limit, level=1)
+    while len(page) == limit:
+        page = one.indexed(after=page[-1][:3], limit=limit, level=1)
+        rows = rows + page
+    assert [row.time for row in rows if levels[row.time] <= 1] == [1, 2, 8, 9]
+    assert rows == [row for row in one.indexed() if row in rows]
+
+
 def test_listing_of_large_records_is_only_short_at_the_end(one: Client) -> None:
     for number in range(20):
         one.put(f"k{number}", "q", number, value=bytes(RECORD_VALUE_MAX_BYTES))

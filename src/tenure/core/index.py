@@ -40,7 +40,7 @@ class Position(NamedTuple):
 
     Attributes:
         time: orders the records of a queue. Jobs use microseconds since the Unix epoch.
-        level: only a ``Want`` with at least this level takes the record.
+        level: only a ``Want`` with at least this level takes the record. A listing can also name a level.
         wakes: if not empty, the write wakes one client on the waiting list with this name whose level is high enough,
             and removes it from the list. The client that joined last is preferred. This is not stored.
     """

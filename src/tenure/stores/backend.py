@@ -27,7 +27,7 @@ from tenure.core.backend import (
 )
 from tenure.core.facts import BackendFacts
 from tenure.core.held_leases import HeldLeases
-from tenure.core.index import Indexed, Position, QueueSize, Taken, Want
+from tenure.core.index import NUMBER_MAX, Indexed, Position, QueueSize, Taken, Want
 from tenure.core.lease_state import LeaseState
 from tenure.core.promises import Promises
 from tenure.core.values import (
@@ -294,8 +294,10 @@ class StoreBackend(Backend):
         if not self.loop.closing:
             self._holding.spawn("take", rule).background = True
 
-    def indexed(self, prefix: str, after: tuple[str, int, str], limit: int, timeout_s: float) -> Call[list[Indexed]]:
-        return self.task("list", lambda _: self._views.indexed(prefix, after, limit), timeout_s)
+    def indexed(
+        self, prefix: str, after: tuple[str, int, str], limit: int, timeout_s: float, level: int = NUMBER_MAX
+    ) -> Call[list[Indexed]]:
+        return self.task("list", lambda _: self._views.indexed(prefix, after, limit, level), timeout_s)
 
     def queue_sizes(self, prefix: str, timeout_s: float) -> Call[dict[str, QueueSize]]:
         def rule(task: Task[dict[str, QueueSize]]) -> Rule[dict[str, QueueSize]]:

@@ -17,6 +17,8 @@ from tenure.core.index import RESERVATION_S, WAITING_S, WAKE_AHEAD_S, Position, 
 
 TICKS_PER_S: Final = 1_000_000
 """The unit of ``Position.time``."""
+LISTING_SKIPS_MAX: Final = 10_000
+"""A server returns entries of any level once a page has passed this many, so that one request never takes long."""
 
 
 class IndexEntry(NamedTuple):

@@ -333,7 +333,7 @@ class StoreLoop(CallLoop):
         if isinstance(request, Take):
             return self.store.take(*request, timeout_s)
         if isinstance(request, ListIndex):
-            return self.store.indexed(*request, timeout_s)
+            return self.store._indexed_up_to(*request, timeout_s)
         if isinstance(request, CountQueues):
             return self.store.queue_sizes(*request, timeout_s)
         if isinstance(request, EndTransactions):

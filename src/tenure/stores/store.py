@@ -308,6 +308,12 @@ class Store(ABC):
                 self.__scanner.page_ends.append(entries[-1][:3])
         return [Listed(each.queue, each.time, each.key, found[each.key]) for each in entries]
 
+    def _indexed_up_to(
+        self, prefix: str, after: tuple[str, int, str], limit: int, level: int, timeout: float
+    ) -> list[Listed]:
+        """Like ``indexed``, but an adapter may leave out documents whose position has a higher level."""
+        return self.indexed(prefix, after, limit, timeout)
+
     def queue_sizes(self, prefix: str, timeout: float) -> dict[str, QueueSize]:
         """Return the size of each queue that is not empty and whose name starts with ``prefix``."""
         with self.__scanner.updated(self, timeout) as (index, _):

@@ -141,12 +141,12 @@ class Views:
             answers.append(Taken([(key, record) for key, record in records if record], next_in_s))
         return answers
 
-    def indexed(self, prefix: str, after: tuple[str, int, str], limit: int) -> Rule[list[Indexed]]:
+    def indexed(self, prefix: str, after: tuple[str, int, str], limit: int, level: int) -> Rule[list[Indexed]]:
         """List the index. If unreadable documents leave the page short, continue after them."""
         found: list[Indexed] = []
         after = max((after[0], after[1], RECORDS + after[2]), (prefix, 0, ""))
         while missing := limit - len(found):
-            page = yield from self._documents.indexed(prefix, after, missing)
+            page = yield from self._documents.indexed(prefix, after, missing, level)
             for queue, time, key, seen in page:
                 after = (queue, time, key)
                 if record := self._record(key, seen):

@@ -194,7 +194,8 @@ class SimulatedStore:
         if isinstance(request, Take):
             return [self._take(loop, index, want) for want in request.wants]
         if isinstance(request, ListIndex):
-            return [Listed(each.queue, each.time, each.key, self._seen(each.key)) for each in index.listed(*request)]
+            entries = index.listed(request.prefix, request.after, request.limit)
+            return [Listed(each.queue, each.time, each.key, self._seen(each.key)) for each in entries]
         return index.sizes(request.prefix)
 
     def _take(self, loop: _Loop, index: MemoryIndex, want: Want) -> Reserved:

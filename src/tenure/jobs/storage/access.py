@@ -18,7 +18,7 @@ from tenure.core import arguments
 from tenure.core.api.coordinator import AnyCoordinator, BaseCoordinator
 from tenure.core.api.lease import AsyncLease
 from tenure.core.backend import Backend, Outbox, Page, Write
-from tenure.core.index import TAKE_MAX, WANTS_MAX, Indexed, Position, QueueSize, Taken, Want
+from tenure.core.index import NUMBER_MAX, TAKE_MAX, WANTS_MAX, Indexed, Position, QueueSize, Taken, Want
 from tenure.core.requests import all_pages
 from tenure.core.values import LeaseInfo, Record
 from tenure.electors.context import AnyLease
@@ -200,14 +200,18 @@ class BackendAccess:
     async def queue_sizes(self, prefix: str) -> dict[str, QueueSize]:
         return await self._call(lambda backend, timeout_s: backend.queue_sizes(prefix, timeout_s))
 
-    async def index_page(self, prefix: str, after: tuple[str, int, str], limit: int) -> list[Indexed]:
+    async def index_page(
+        self, prefix: str, after: tuple[str, int, str], limit: int, level: int = NUMBER_MAX
+    ) -> list[Indexed]:
         """See ``Backend.indexed``."""
-        return await self._call(lambda backend, timeout_s: backend.indexed(prefix, after, limit, timeout_s))
+        return await self._call(lambda backend, timeout_s: backend.indexed(prefix, after, limit, timeout_s, level))
 
-    async def index_pages(self, prefix: str, since: int = 0, limit: int = FIRST_PAGE) -> AsyncIterator[list[Indexed]]:
+    async def index_pages(
+        self, prefix: str, since: int = 0, limit: int = FIRST_PAGE, level: int = NUMBER_MAX
+    ) -> AsyncIterator[list[Indexed]]:
         """Yield the records of the queues with this prefix in growing pages. ``since`` needs a whole queue's name."""
         after = (prefix, since, "")
-        while page := await self.index_page(prefix, after, limit):
+        while page := await self.index_page(prefix, after, limit, level):
             yield page
             if len(page) < limit:
                 return

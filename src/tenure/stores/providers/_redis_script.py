@@ -20,7 +20,8 @@ followed by the replication topology that the client has verified. ``ARGV[2]`` i
 - ``scan``: the remaining arguments are the lower bound, the upper bound and the page size.
 - ``take``: the remaining arguments are the client, ``1`` to delete all expired waiters, and for each request
   ``LIST LEVEL LIMIT WAIT QUEUE LATEST QUEUE LATEST ...``. Each answer is ``COUNT GAP`` followed by the documents.
-- ``indexed``: like ``scan``, for index entries. Each entry in the reply is followed by its document.
+- ``indexed``: like ``scan``, for index entries, with the highest wanted level as a further argument. Each entry in the
+  reply is followed by its document.
 - ``sizes``: the remaining arguments are the bounds. Returns ``QUEUE COUNT TIME`` for each queue.
 - ``describe``: returns the start time of the epoch, and the time of the last surviving write, or 0.
 - ``settings``: returns the sections of ``INFO`` from which the warnings are derived.
@@ -35,7 +36,7 @@ import hashlib
 from typing import Final
 
 from tenure.core.index import RESERVATION_S, WAITING_S, WAKE_AHEAD_S
-from tenure.stores.index import TICKS_PER_S
+from tenure.stores.index import LISTING_SKIPS_MAX, TICKS_PER_S
 from tenure.stores.store import WAITING_LIST
 
 # The script blocks the server, so ``take`` gives up on a queue after this many entries that are reserved or whose level
@@ -44,7 +45,7 @@ SKIPPED_MAX: Final = 10_000
 
 _CONSTANTS: Final = f"""
 local RESERVATION, WAITING, WAKE_AHEAD = {RESERVATION_S * 1e6}, {WAITING_S * 1e6}, {WAKE_AHEAD_S * TICKS_PER_S}
-local SKIPPED_MAX, WAITING_LIST = {SKIPPED_MAX}, '{WAITING_LIST}'"""
+local SKIPPED_MAX, LISTING_SKIPS_MAX, WAITING_LIST = {SKIPPED_MAX}, {LISTING_SKIPS_MAX}, '{WAITING_LIST}'"""
 
 _BODY: Final = r"""
 local set, operation = KEYS[1], ARGV[2]
@@ -211,6 +212,27 @@ local function take(reply, client, request)
     end
 end
 
+-- Appends a page of index entries, each followed by its document.
+local function list_index(reply, from, to, count, highest)
+    local page, skipped = count, 0
+    while count > 0 do
+        local members = redis.call('ZRANGEBYLEX', set, from, to, 'LIMIT', '0', page)
+        for _, member in ipairs(members) do
+            local key, level = string.match(member, '^#q %S+ %d+ (%S+) (%d+)')
+            if tonumber(level) > highest and skipped < LISTING_SKIPS_MAX then
+                skipped = skipped + 1
+            else
+                reply[#reply + 1] = member
+                reply[#reply + 1] = get(key)
+                count = count - 1
+                if count == 0 then return end
+            end
+        end
+        if #members < page then return end
+        from, page = '(' .. members[page], math.min(page * 2, 512)
+    end
+end
+
 local reply = {epoch .. ' ' .. time[1] .. ' ' .. time[2]}
 if operation == 'many' then
     for index = 3, #ARGV do
@@ -248,9 +270,7 @@ elseif operation == 'take' then
     if ARGV[4] == '1' then expire_waiters() end
     for index = 5, #ARGV do take(reply, ARGV[3], ARGV[index]) end
 elseif operation == 'indexed' then
-    for index, member in ipairs(redis.call('ZRANGEBYLEX', set, ARGV[3], ARGV[4], 'LIMIT', '0', ARGV[5])) do
-        reply[2 * index], reply[2 * index + 1] = member, get(string.match(member, '^#q %S+ %d+ (%S+)'))
-    end
+    list_index(reply, ARGV[3], ARGV[4], tonumber(ARGV[5]), tonumber(ARGV[6]))
 elseif operation == 'sizes' then
     local from = ARGV[3]
     while true do

@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, cast
 
-from tenure.core.index import WAITING_S, QueueSize, Want
+from tenure.core.index import NUMBER_MAX, WAITING_S, QueueSize, Want
 from tenure.core.limits import FIRST_PAGE
 from tenure.core.promises import Promises
 from tenure.runtime.errors import AuthenticationError, CoordinationError, Unavailable, UsageError
@@ -222,9 +222,14 @@ class RedisStore(Store):
         return answers
 
     def indexed(self, prefix: str, after: tuple[str, int, str], limit: int, timeout: float) -> list[Listed]:
-        first = "(#q {} {:016} {}!".format(*after)
-        last = f"(#q {prefix}~"
-        epoch, now, parts = self._script(timeout, b"indexed", first.encode(), last.encode(), b"%d" % limit)
+        return self._indexed_up_to(prefix, after, limit, NUMBER_MAX, timeout)
+
+    def _indexed_up_to(
+        self, prefix: str, after: tuple[str, int, str], limit: int, level: int, timeout: float
+    ) -> list[Listed]:
+        first = "(#q {} {:016} {}!".format(*after).encode()
+        last = f"(#q {prefix}~".encode()
+        epoch, now, parts = self._script(timeout, b"indexed", first, last, b"%d" % limit, b"%d" % level)
         found = _documents(parts[1::2], now, epoch)
         entries = (entry.decode().split() for entry in parts[::2])
         return [Listed(queue, int(at), key, found[key]) for _, queue, at, key, *_ in entries]

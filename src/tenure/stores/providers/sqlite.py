@@ -16,7 +16,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any, Final
 from urllib.parse import unquote
 
-from tenure.core.index import RESERVATION_S, QueueSize, Want
+from tenure.core.index import NUMBER_MAX, RESERVATION_S, QueueSize, Want
 from tenure.core.promises import Promises
 from tenure.runtime import logs
 from tenure.runtime.directories import sync_directory
@@ -206,11 +206,16 @@ class SqliteStore(Store):
         return Reserved(documents, next_in_s)
 
     def indexed(self, prefix: str, after: tuple[str, int, str], limit: int, timeout: float) -> list[Listed]:
+        return self._indexed_up_to(prefix, after, limit, NUMBER_MAX, timeout)
+
+    def _indexed_up_to(
+        self, prefix: str, after: tuple[str, int, str], limit: int, level: int, timeout: float
+    ) -> list[Listed]:
         rows = self._run(
             f"SELECT queue, queue_time, key, CAST(value AS BLOB), version FROM {_QUEUES}"
             " AND (queue, queue_time, key) > (:queue, :at, :key) AND queue < :prefix || '~'"
-            " ORDER BY queue, queue_time, key LIMIT :limit",
-            timeout, prefix=prefix, queue=after[0], at=after[1], key=after[2], limit=limit,
+            " AND level <= :level ORDER BY queue, queue_time, key LIMIT :limit",
+            timeout, prefix=prefix, queue=after[0], at=after[1], key=after[2], limit=limit, level=level,
         )  # fmt: skip
         return [Listed(queue, at, key, Seen(value, version, None)) for queue, at, key, value, version in rows]
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Generic, NamedTuple, Protocol, TypeVar
 
-from tenure.core.index import Position, Want
+from tenure.core.index import NUMBER_MAX, Position, Want
 from tenure.core.limits import CLOCK_DRIFT
 from tenure.runtime.errors import Unavailable
 from tenure.stores.rules.bodies import B, Body, NameBody, PriorityBody, RecordBody, copy, decode, encode
@@ -442,8 +442,10 @@ class Documents:
             Take(wants), lambda answers: (seen for each in answers for seen in each.documents.values())
         )
 
-    def indexed(self, prefix: str, after: tuple[str, int, str], limit: int) -> Rule[list[Listed]]:
-        return self._listing(ListIndex(prefix, after, limit), lambda page: (each.seen for each in page))
+    def indexed(
+        self, prefix: str, after: tuple[str, int, str], limit: int, level: int = NUMBER_MAX
+    ) -> Rule[list[Listed]]:
+        return self._listing(ListIndex(prefix, after, limit, level), lambda page: (each.seen for each in page))
 
     def _listing(self, request: Scan | Take | ListIndex, documents_in: Callable[[T], Iterable[Seen]]) -> Rule[T]:
         """Send a request that returns several documents, which all belong to the same epoch."""

@@ -24,6 +24,7 @@ class ListIndex(NamedTuple):
     prefix: str
     after: tuple[str, int, str]
     limit: int
+    level: int
 
 
 class CountQueues(NamedTuple):

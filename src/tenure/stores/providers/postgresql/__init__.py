@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
-from tenure.core.index import WAITING_S, QueueSize, Want
+from tenure.core.index import NUMBER_MAX, WAITING_S, QueueSize, Want
 from tenure.core.limits import FIRST_PAGE
 from tenure.core.postgresql import CREATE_SCHEMA, CREATE_STEPS, SCHEMA_FORBIDDEN, as_permanent_role
 from tenure.core.promises import Promises
@@ -23,6 +23,7 @@ from tenure.runtime import logs
 from tenure.runtime.errors import OTHER_RELEASE_HINT, AuthenticationError, Unavailable, UsageError
 from tenure.runtime.text import program
 from tenure.stores.connections import Connections, connecting, timeout_per_host
+from tenure.stores.index import LISTING_SKIPS_MAX
 from tenure.stores.providers.postgresql import epoch, schema, settings, take
 from tenure.stores.providers.postgresql.batch import RequestBatch
 from tenure.stores.providers.postgresql.connection import Cancelled, PostgresConnection, RolledBack, Rows, parse_url
@@ -50,6 +51,14 @@ _INDEXED: Final = f"""SELECT key, value, version, ({schema.CURRENT_EPOCH}), queu
     FROM tenure.tenure_documents
     WHERE namespace = $1 AND queue < $2 || '~' AND (queue, queue_time, key) > ($3, $4, $5)
     ORDER BY queue, queue_time, key LIMIT $6"""
+# The rows keep the order of the subquery. With another ORDER BY, the planner would prepare to read all of them.
+_INDEXED_UP_TO: Final = f"""SELECT key, value, version, ({schema.CURRENT_EPOCH}), queue, queue_time
+    FROM (SELECT key, value, version, queue, queue_time, level,
+            row_number() OVER (ORDER BY queue, queue_time, key ROWS UNBOUNDED PRECEDING) AS place
+        FROM tenure.tenure_documents
+        WHERE namespace = $1 AND queue < $2 || '~' AND (queue, queue_time, key) > ($3, $4, $5)
+        ORDER BY queue, queue_time, key) listed
+    WHERE level <= $7 OR place > {LISTING_SKIPS_MAX} LIMIT $6"""
 _QUEUE_SIZES: Final = """SELECT queue, count(*), min(queue_time) FROM tenure.tenure_documents
     WHERE namespace = $1 AND queue >= $2 AND queue < $2 || '~' GROUP BY queue"""
 # A commit waits for the standby only if the transaction wrote to a logged table, so this writes a dummy row.
@@ -185,7 +194,16 @@ class PostgresStore(Store):
         return answers
 
     def indexed(self, prefix: str, after: tuple[str, int, str], limit: int, timeout: float) -> list[Listed]:
-        found, rows = self._list(_INDEXED, timeout, prefix, *map(str, after), str(limit))
+        return self._indexed_up_to(prefix, after, limit, NUMBER_MAX, timeout)
+
+    def _indexed_up_to(
+        self, prefix: str, after: tuple[str, int, str], limit: int, level: int, timeout: float
+    ) -> list[Listed]:
+        values = (prefix, *map(str, after), str(limit))
+        if level == NUMBER_MAX:
+            found, rows = self._list(_INDEXED, timeout, *values)
+        else:
+            found, rows = self._list(_INDEXED_UP_TO, timeout, *values, str(level))
         return [Listed(queue.decode(), int(at), key.decode(), found[key.decode()]) for key, *_, queue, at in rows]
 
     def queue_sizes(self, prefix: str, timeout: float) -> dict[str, QueueSize]:
