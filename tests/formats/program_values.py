@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+import math
 import sqlite3
 import sys
 from contextlib import closing
@@ -10,6 +11,9 @@ from dataclasses import dataclass
 from typing import Any
 
 import tenure
+from tenure.jobs import sweep
+from tenure.jobs.decorators import definition_of
+from tenure.runtime.steps import without_loop
 
 
 class Plan(str, enum.Enum):
@@ -61,6 +65,23 @@ def list_finished(coordinator: tenure.Coordinator) -> None:
     assert not any(job_of(coordinator, {}).submit(id) for id in RESULTS)
     assert not coordinator.jobs.problems()
     assert job_of(coordinator, {}).run("old").state == "done"
+
+
+def finish_with_and_without_failures(coordinator: tenure.Coordinator, prefix: str = "old") -> None:
+    @tenure.job(coordinator, "flaky", backoff=(0, 0))
+    def flaky(run: tenure.jobs.Run) -> None:
+        if run.id.endswith("recovered") and run.attempt == 1:
+            raise OSError
+
+    states = [flaky.run(f"{prefix}-{id}").state for id in ("clean", "recovered", "recovered")]
+    assert states == ["done", "waiting", "done"]
+
+
+def list_and_delete(coordinator: tenure.Coordinator) -> None:
+    assert len(coordinator.jobs.find("flaky").runs) == 4
+    assert {each.id for each in coordinator.jobs.failures("flaky")} == {"old-recovered", "new-recovered"}
+    definition = definition_of(tenure.job(coordinator, "flaky")(print))
+    without_loop(sweep._Sweep(definition, definition.storage, before=math.inf).run())
 
 
 def work(coordinator: tenure.Coordinator) -> None:

@@ -85,6 +85,18 @@ def test_release_reads_a_finished_run_with_any_return_value(start_released: Star
         assert not coordinator.jobs.run("job", "old").has_result
 
 
+def test_each_release_lists_the_failures_of_the_other(start_released: Start, tmp_path: Path) -> None:
+    url = f"sqlite:///{tmp_path}/jobs.db"
+    with start_released(url, "finish_with_and_without_failures") as released:
+        assert released.wait() == 0
+    with tenure.connect(url) as coordinator:
+        program_values.finish_with_and_without_failures(coordinator, "new")
+        assert {each.id for each in coordinator.jobs.failures("flaky")} == {"old-recovered", "new-recovered"}
+        with start_released(url, "list_and_delete") as released:
+            assert released.wait() == 0
+        assert not coordinator.jobs.find("flaky").runs
+
+
 def test_each_release_reads_the_row_of_a_committed_step(
     start_released: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
