@@ -27,7 +27,9 @@ def emit(word: str) -> None:
 def work() -> None:
     try:
         emit("begun")
-        time.sleep(60)
+        # If a signal arrives just before a sleep begins, Python runs its handler only when that sleep ends.
+        for _ in range(600):
+            time.sleep(0.1)
     finally:
         time.sleep(0.2)
         emit("ended")

@@ -171,7 +171,8 @@ class DemoStory:
         self._print_dashboard_url()
         self._report.note("Two more jobs are running, and one of them fails occasionally. Press Ctrl-C to stop.")
         while True:
-            signal.pause()
+            # A signal that arrives just before a wait begins is handled only when that wait ends.
+            time.sleep(0.5)
 
     def _print_dashboard_url(self) -> None:
         self._report.say(f"Open http://127.0.0.1:{self._environment.page_port} to see the dashboard.", strong=True)
