@@ -20,6 +20,8 @@ from tenure.cluster.platform.sockets import RESERVED_DESCRIPTORS
 from tests.cluster.net.support import SECRET, Node, addresses, client, until
 
 logging.basicConfig(level=logging.INFO, stream=sys.stdout, format="%(message)s")
+logged = []
+logging.root.handlers[0].addFilter(lambda record: logged.append(record.getMessage().split()[0]) or True)
 # Do not evict unauthenticated connections in this test.
 pending_handshakes.GRACE_S = 1000.0
 pending_handshakes.HANDSHAKE_TIMEOUT_S = 1000.0
@@ -50,6 +52,8 @@ async def main(env):
         caller.setblocking(False)
         caller.connect_ex((at.host, at.port))
     await until(lambda: len(node.net._pending_handshakes) == 3, "three are let in")
+    # The listener may end its time slice right after the third, and notices the shortage only at the fourth.
+    await until(lambda: logged.count("listener.paused"), "the listener pauses")
     print("WAITING", len(node.net._pending_handshakes), flush=True)
     # The node must still have descriptors for its own needs, such as the next journal file.
     files = [os.open("/dev/null", os.O_RDONLY) for _ in range(RESERVED_DESCRIPTORS // 2)]
