@@ -97,6 +97,24 @@ def test_step_writes_once_when_interrupted_after_any_statement(
     assert place > 6
 
 
+@kinds("psycopg")
+def test_step_adds_five_statements_to_its_transaction(
+    shop: Shop, fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job = crediting(shop, fake)
+    job.run("creates the table")
+    commands = []
+    execute = databases._DbApi.execute
+
+    def counted(self: Any, sql: str, *values: object) -> Any:
+        commands.append(sql.split()[0])
+        return execute(self, sql, *values)
+
+    monkeypatch.setattr(databases._DbApi, "execute", counted)
+    assert job.run("a").state == "done"
+    assert commands == ["SELECT", "INSERT", "SAVEPOINT", "RELEASE", "UPDATE"]
+
+
 @kinds(*SQLITE)
 def test_commit_on_sqlite_is_durable_before_the_step_is_done(
     shop: Shop, fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
