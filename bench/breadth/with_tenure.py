@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 import sqlite3
 import subprocess
 import sys
@@ -22,6 +23,9 @@ CONCURRENCY = 16
 REPEATS = 10
 RUNS_WITH_STEPS = 3
 RESULT = "x" * 300
+# Hexadecimal digits are about as hard to compress as real data.
+LARGE_ARGUMENT = random.Random(1).randbytes(7_500).hex()
+NEW_ORDER = "INSERT INTO orders VALUES (1)"
 HOUR_S = 3600
 # Each lease is renewed once in this time.
 REST_S = RENEWED_LEASE_S / 3
@@ -156,7 +160,7 @@ def application_database(trial: Trial) -> closing[Any]:
 
 def submit_in_transaction(trial: Trial) -> None:
     def place_order(number: int) -> None:
-        db.execute("INSERT INTO orders VALUES (1)")
+        db.execute(NEW_ORDER)
         job.submit(number, number, connection=db)
         db.commit()
 
@@ -169,14 +173,20 @@ def submit_in_transaction(trial: Trial) -> None:
 
 
 def work_off(
-    trial: Trial, name: str, runs: int, body: Callable[[Run, int], object], steps: int = 0, **options: Any
+    trial: Trial,
+    name: str,
+    runs: int,
+    body: Callable[[Run, object], object],
+    steps: int = 0,
+    text: str = "",
+    **options: Any,
 ) -> None:
     """Measure a worker from its start until it has stored the outcome of each run of a backlog."""
     ended = threading.Semaphore(0)
 
-    def task(run: Run, number: int) -> None:
+    def task(run: Run, argument: object) -> None:
         try:
-            body(run, number)
+            body(run, argument)
         finally:
             ended.release()
 
@@ -184,7 +194,7 @@ def work_off(
         job = tenure.job(coordinator, "task", **{"concurrency": CONCURRENCY, "max_attempts": 1, **options})(task)
         job.run("first", -1)
         ended.acquire()
-        job.submit_many((number, number) for number in range(runs))
+        job.submit_many((number, text or number) for number in range(runs))
         with trial.measure(name, runs * (steps or 1), "step" if steps else "run"), job:
             for _ in range(runs):
                 ended.acquire()
@@ -192,30 +202,34 @@ def work_off(
         assert left == (["failed"] * (runs + 1) if body is fail else []), f"{len(left)} runs are left as {set(left)}"
 
 
-def fail(run: object, number: int) -> None:
+def fail(run: object, argument: object) -> None:
     raise ConnectionError("the service is down")
 
 
 def runs(trial: Trial) -> None:
-    work_off(trial, "empty runs", trial.size, lambda run, number: None)
+    work_off(trial, "empty runs", trial.size, lambda run, argument: None)
 
 
 def failing_runs(trial: Trial) -> None:
     work_off(trial, "failing runs", trial.size, fail)
 
 
-def steps(trial: Trial) -> None:
-    def body(run: Run, number: int) -> None:
+def steps(trial: Trial, title: str = "steps", text: str = "") -> None:
+    def body(run: Run, argument: object) -> None:
         for name in names(trial.size):
             run.step(name, lambda key: RESULT, key_ttl=HOUR_S)
 
-    work_off(trial, "steps", RUNS_WITH_STEPS, body, trial.size)
+    work_off(trial, title, RUNS_WITH_STEPS, body, trial.size, text)
+
+
+def steps_with_arguments(trial: Trial) -> None:
+    steps(trial, "steps, 15 kB of arguments", LARGE_ARGUMENT)
 
 
 def steps_in_transaction(trial: Trial) -> None:
-    def body(run: Run, number: int) -> None:
+    def body(run: Run, argument: object) -> None:
         for name in names(trial.size):
-            run.step(name, lambda key: db.execute("INSERT INTO orders VALUES (1)").rowcount, connection=db)
+            run.step(name, lambda key: db.execute(NEW_ORDER).rowcount, connection=db)
 
     with application_database(trial) as db:
         work_off(trial, "steps(connection=)", RUNS_WITH_STEPS, body, trial.size, concurrency=1)
