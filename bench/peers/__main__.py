@@ -38,7 +38,7 @@ bench/README.md and README.md after each part. Use an idle machine.
   contended   four processes that compete for one lock (1 minute)
 """
 EPILOG = """\
-The first run downloads missing software into build/peers: ZooKeeper with apt-get, etcd, redis-server and Java with
+The first run downloads missing software into build/peers: ZooKeeper and etcd with apt-get, redis-server and Java with
 micromamba, and the Python clients with pip. A redis-server, etcd or java on your PATH is used instead. Nothing is
 installed system-wide. PostgreSQL, pytest, a C compiler and libnghttp2-dev must already be installed.
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from bench.report import ROOT
 
 HOME = ROOT / "build" / "peers"
-# The Debian release that has recent ZooKeeper packages. They also run on other releases.
+# The Debian release that has recent packages of ZooKeeper and etcd. They also run on other releases.
 RELEASE = "trixie"
 ZOOKEEPER = (
     "libzookeeper-java",
@@ -100,7 +100,8 @@ def from_debian(packages: Sequence[str]) -> Path:
 
 
 def etcd() -> str:
-    return from_conda("etcd", "etcd")
+    """Return etcd from the PATH, or else Debian's. conda-forge's is 3.4, which is many times slower under load."""
+    return shutil.which("etcd") or str(from_debian(["etcd-server"]) / "usr/bin/etcd")
 
 
 def zookeeper() -> list[str]:
