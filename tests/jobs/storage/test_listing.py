@@ -66,11 +66,25 @@ def test_short_queues_share_requests_and_are_found_behind_a_long_one(
     assert len(page_sizes) == 4
 
 
+def test_status_and_failures_do_not_read_a_queue_twice(tenure_fake: FakeCoordinator, page_sizes: list[int]) -> None:
+    job = tenure.job(tenure_fake, "job", max_attempts=1)(lambda run: 1 / 0)
+    for number in range(20):
+        job.run(f"fails-{number}")
+    submit(tenure_fake, "job", 1000, delay=3600)
+    page_sizes.clear()
+    assert tenure_fake.jobs.state("job").open_by_state == {"failed": 20, "scheduled": 1000}
+    assert len(tenure_fake.jobs.failures("job")) == 20
+    assert [size for size in page_sizes if size] == [TAKE_MAX, TAKE_MAX]
+
+
 @pytest.mark.parametrize("before_request", range(5))
+@pytest.mark.parametrize("others", [0, 2], ids=["empty", "in the first page"])
 @pytest.mark.parametrize("target", ["failed", "ready", "running"])
 def test_listing_finds_a_run_that_changes_its_queue(
-    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch, before_request: int, target: str
+    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch, before_request: int, others: int, target: str
 ) -> None:
+    for number in range(others):
+        tenure.job(tenure_fake, "job", max_attempts=1)(lambda run: 1 / 0).run(f"fails-{number}")
     submit(tenure_fake, "job", TAKE_MAX + 1)
     tenure.job(tenure_fake, "job")(print).submit("moves", delay=3600)
     run, real, requests = stored(tenure_fake, "moves"), BackendAccess.index_page, iter(range(100))
@@ -85,6 +99,21 @@ def test_listing_finds_a_run_that_changes_its_queue(
     monkeypatch.setattr(BackendAccess, "index_page", moving)
     assert [each.id for each in tenure_fake.jobs.runs("job")].count("moves") == 1
     assert run.state == target
+
+
+def test_listing_finds_the_end_of_a_queue_that_shrinks_to_the_first_page(
+    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    submit(tenure_fake, "job", TAKE_MAX + 1)
+    run, real = stored(tenure_fake, "0001"), BackendAccess.queue_sizes
+
+    async def shrinking(self: JobStorage, prefix: str) -> Any:
+        if run.owner is None:
+            await self.apply(run, machine.claimed(run, Owner("worker", 1), "web-1", 1, True))
+        return await real(self, prefix)
+
+    monkeypatch.setattr(BackendAccess, "queue_sizes", shrinking)
+    assert len(list(tenure_fake.jobs.runs("job"))) == TAKE_MAX + 1
 
 
 def test_failure_that_is_only_kept_as_an_example_is_shown(
