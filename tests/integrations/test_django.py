@@ -289,6 +289,7 @@ def test_development_setup_uses_project_database_and_time_zone(project: Path) ->
         stock = "from shop.models import Stock; Stock.objects.create(amount=0)"
         servers.run("python manage.py migrate --run-syncdb")
         servers.run(f"python manage.py shell -c '{stock}'")
+        servers.run(typed("docs/django.md", "manage.py migrate"))
         assert not (project / "db.sqlite3-tenure").exists(), "management commands must not start tenure"
         worker = servers.start(typed("docs/django.md", "tenure work"))
         assert servers.leaders() == {worker.pid}
