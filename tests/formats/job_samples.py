@@ -20,6 +20,7 @@ FAILURE = r.Failure(4.5, "ValueError: why", "host:1", '  File "a.py", line 1, in
 STEPS = {
     "charge": r.Step("k1", 2, done=True, result={"id": "é"}, spelling="call"),
     "print": r.Step("k3", 2, done=True, result_missing=True, first_sent=5.5),
+    "book": r.Step("k4", 2, may_have_committed=True),
     "mail": r.Step(
         "k2", 2, new_keys=1, intents=[MERGED], key_ttl=60.0, noticed=6.5, checked_until=3.5, has_lookup=True
     ),

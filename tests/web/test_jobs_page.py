@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import sqlite3
 import time
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -128,6 +130,22 @@ def test_run_details_show_error_attempts_and_steps(browser: Browser, busy: str) 
     browser.screenshot("confirm")
     browser.type(ENTER)
     assert browser.text("#news") == "", "Enter cancels the dialog"
+
+
+def test_step_that_may_have_committed_is_shown_as_unknown(
+    browser: Browser, own: tuple[tenure.Coordinator, str], tmp_path: Path
+) -> None:
+    coordinator, url = own
+
+    @tenure.job(coordinator, "book")
+    def book(run: Any) -> None:
+        with closing(sqlite3.connect(tmp_path / "shop.db")) as db:
+            run.step("credit", lambda key: coordinator.jobs.cancel("book", run.id), connection=db)
+
+    assert book.run("a").state == "cancelled"
+    browser.open(url, ADMIN)
+    browser.run("location.hash = '#/jobs/book/a'")
+    browser.sees("#steps", "Unknown credit")
 
 
 @pytest.mark.shows("V20")

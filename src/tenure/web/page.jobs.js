@@ -392,11 +392,11 @@ function runSheet(job, run) {
       badge(
         step.done
           ? BADGES.done
-          : !step.key
+          : !step.key && !step.may_have_committed
           ? ["Not done", "calm", "dash"]
           : run.state === "running"
           ? BADGES.running
-          : isOpen(run)
+          : step.key && isOpen(run)
           ? BADGES.in_doubt
           : ["Unknown", "warn", "question"],
       ),

@@ -293,6 +293,47 @@ def test_step_does_not_begin_while_its_run_is_being_cancelled(shop: Shop, fake: 
     assert shop.job(fake, function).run("a").state == "cancelled"
 
 
+@kinds("psycopg", "sqlite")
+@pytest.mark.parametrize("mishap", ["cancelled", "lost response"])
+def test_committed_step_is_never_shown_as_not_done(
+    shop: Shop, fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch, mishap: str
+) -> None:
+    real = databases.Database.transaction
+
+    @contextlib.asynccontextmanager
+    async def transaction(self: databases.Database) -> Any:
+        async with real(self):
+            yield
+        monkeypatch.undo()
+        if mishap == "lost response":
+            raise ConnectionError
+        fake.jobs.cancel("job", "a")
+
+    job = crediting(shop, fake, max_attempts=1)
+    job.run("creates the table")
+    monkeypatch.setattr(databases.Database, "transaction", transaction)
+    run = job.run("a")
+    assert run.state == ("cancelled" if mishap == "cancelled" else "failed")
+    assert ([step.outcome for step in run.steps], run.doubt) == (["unknown"], None)
+    if mishap == "lost response":
+        fake.jobs.retry("job", "a")
+        assert [step.outcome for step in job.run("a").steps] == ["done"]
+    assert shop.credits.count("a") == 1
+
+
+@kinds("psycopg", "sqlite")
+def test_step_that_raises_is_shown_as_not_done(shop: Shop, fake: FakeCoordinator) -> None:
+    async def function(run: Any, db: Any) -> None:
+        async def do() -> None:
+            await shop.credit(db)
+            raise ValueError
+
+        await shop.step(run, do, connection=db)
+
+    run = shop.job(fake, function, max_attempts=1).run("a")
+    assert (run.state, [step.outcome for step in run.steps], shop.credits) == ("failed", ["not_done"], [])
+
+
 def test_step_that_times_out_is_not_in_doubt_and_does_not_block_the_next_attempt(
     shop: Shop, fake: FakeCoordinator
 ) -> None:
