@@ -322,14 +322,22 @@ def test_committed_step_is_never_shown_as_not_done(
 
 
 @kinds("psycopg", "sqlite")
-def test_step_that_raises_is_shown_as_not_done(shop: Shop, fake: FakeCoordinator) -> None:
+@pytest.mark.parametrize("failing", ["function", "flush"])
+def test_step_that_is_rolled_back_is_shown_as_not_done(
+    shop: Shop, fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch, failing: str
+) -> None:
+    async def flush(self: databases.Database) -> None:
+        raise ValueError
+
     async def function(run: Any, db: Any) -> None:
         async def do() -> None:
             await shop.credit(db)
-            raise ValueError
+            if failing == "function":
+                raise ValueError
 
         await shop.step(run, do, connection=db)
 
+    monkeypatch.setattr(databases.Database, "flush", flush)
     run = shop.job(fake, function, max_attempts=1).run("a")
     assert (run.state, [step.outcome for step in run.steps], shop.credits) == ("failed", ["not_done"], [])
 
