@@ -336,9 +336,7 @@ def simulated(trial: Trial) -> None:
         with trial.measure("FakeCoordinator, a leader", trial.size, "minute"):
             for _ in range(trial.size):
                 fake.clock.advance(60)
-                # The clock does not wait for the leader's thread, whose pause may therefore have begun late.
-                while not calls.acquire(timeout=POLL_S):
-                    fake.clock.advance(1)
+                assert calls.acquire(blocking=False), "the leader was not called"
     with tenure.local() as coordinator:
         due: list[object] = []
         with JobDriver(tenure.scheduled(coordinator, "report", every=60)(due.append)) as driver:
@@ -360,7 +358,6 @@ def simulated_hours(trial: Trial) -> None:
         with FakeCoordinator() as fake, define(fake):
             while not calls:
                 fake.clock.advance(60)
-                time.sleep(POLL_S)
             with trial.measure(f"FakeCoordinator, {title}", trial.size, "hour"):
                 fake.clock.advance(HOUR_S * trial.size)
         assert len(calls) >= trial.size, f"{title} ran only {len(calls)} times"

@@ -28,10 +28,6 @@ def _series(entry: StoredHolder) -> str:
     return series if separator else ""
 
 
-def is_call(entry: StoredHolder) -> bool:
-    return bool(_series(entry))
-
-
 def _in_ms(stamp: Stamp) -> tuple[int, int, int]:
     return round(stamp.store * 1000), round(stamp.wall * 1000), round(stamp.uptime * 1000)
 
@@ -61,7 +57,7 @@ def _differences(numbers: Sequence[int]) -> list[int]:
 
 def summarize(holders: tuple[StoredHolder, ...]) -> tuple[tuple[StoredHolder, ...], dict[str, Any] | None]:
     """Return the holders to store. If the first is a summary, also return what ``restore`` needs to know about it."""
-    older = [each for each in holders if is_call(each)][:-WHOLE_KEPT]
+    older = [each for each in holders if _series(each)][:-WHOLE_KEPT]
     if len(older) < 2:
         return holders, None
     newest = older[-1]
