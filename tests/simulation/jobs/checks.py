@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+from collections import defaultdict
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
@@ -29,10 +30,12 @@ from tests.simulation.jobs.workload import LATE_AFTER_S, LEASE_S, MAY_NEED_OPERA
 if TYPE_CHECKING:
     from tests.simulation.jobs.world import World
 
-# All work must be finished this long after the last fault.
+# All work must be finished this long after the last fault, unless its calls alone take nearly as long.
 FINISH_S = 90.0
 # Runs that share a resource execute sequentially, so each one extends the deadline by its maximum duration.
 TURN_S = 3.0
+# The mean duration of a call to the service, rounded up.
+CALL_S = 0.5
 # A job with pending work that has been inactive for this long must be reported by ``problems()``.
 STUCK_S = LATE_AFTER_S + 2 * LEASE_S + 8.0
 POLL_S = 4.7
@@ -75,7 +78,18 @@ class Observer:
     def _allowed_s(self) -> float:
         specs = self._application.specs
         turns = sum("resources" in specs[name].options or name == "endless" for name, _ in self._world.submitted)
-        return FINISH_S + TURN_S * turns + max([0.0, *(due - self._world.calm_at for due in self._world.due.values())])
+        delay_s = max([0.0, *(due - self._world.calm_at for due in self._world.due.values())])
+        return max(FINISH_S, STUCK_S + self._backlog_s()) + TURN_S * turns + delay_s
+
+    def _backlog_s(self) -> float:
+        """Return how long one worker needs for the busiest job's calls since the last fault. Repeats do not count."""
+        seconds: defaultdict[str, float] = defaultdict(float)
+        for effect, calls in self._world.service.calls.items():
+            spec = self._application.specs[effect.job]
+            is_periodic = self._application.specs[root_of(effect.job, effect.id)[0]].every
+            if not is_periodic and any(call.took_effect and call.began > self._world.calm_at for call in calls):
+                seconds[effect.job] += CALL_S / spec.options.get("concurrency", 4)
+        return max(seconds.values(), default=0.0)
 
     async def _poll(self) -> list[str]:
         """Poll the jobs once, and return a description of each piece of unfinished work."""
