@@ -79,12 +79,15 @@ class PerProcess(Generic[T]):
 
     def get(self) -> T:
         """Return this process's value. If ``make`` raises, the exception propagates and the next call retries."""
-        process = this_process()
-        if process not in self._values:
-            with self.lock:
-                if process not in self._values:
-                    self._values[process] = self._make()
-        return self._values[process]
+        try:
+            # One run of a job comes here dozens of times, so this saves the call of ``this_process``.
+            return self._values[_processes[os.getpid()]]
+        except KeyError:
+            process = this_process()
+        with self.lock:
+            if process not in self._values:
+                self._values[process] = self._make()
+            return self._values[process]
 
     def peek(self) -> T | None:
         """Return the value of this process, or None if it has none yet."""

@@ -58,7 +58,7 @@ class BackendAccess:
 
     @property
     def backend(self) -> Backend:
-        return self.coordinator._backend
+        return self.coordinator._backends.get()
 
     @property
     def outbox(self) -> Outbox | None:
