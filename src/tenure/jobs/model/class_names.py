@@ -14,7 +14,7 @@ import importlib.util
 import inspect
 import sys
 from enum import Enum, Flag
-from functools import partial
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Final, cast
 
@@ -111,7 +111,13 @@ def _is_script(module: str) -> bool:
 
 
 def _script_path() -> Path:
-    return Path(getattr(sys.modules.get("__main__"), "__file__", None) or "__main__").with_suffix("")
+    return _without_suffix(getattr(sys.modules.get("__main__"), "__file__", None) or "__main__")
+
+
+@lru_cache(maxsize=1)
+def _without_suffix(file: str) -> Path:
+    """Every attempt of a job that is a nested function needs this, and parsing a path is slow."""
+    return Path(file).with_suffix("")
 
 
 def member_name(member: Enum, home: str | None = None) -> str | None:
