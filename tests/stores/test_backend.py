@@ -230,7 +230,7 @@ def test_finished_migration_is_recorded_after_an_outage(
 
     monkeypatch.setattr("tenure.recipes.migration.RECORD_TIMEOUT_S", 0.3)
     # A call gives up one backoff before its timeout, so the two must keep their ratio.
-    monkeypatch.setattr("tenure.stores.tasks.Task.retry_max_s", 0.06)
+    monkeypatch.setattr("tenure.stores.tasks.RETRY_MAX_S", 0.06)
     assert isinstance(MigrationGate(coordinator).run("schema", migrate), Migrated)
 
 

@@ -358,7 +358,7 @@ def test_hanging_waiters_do_not_block_renewal(url: str, monkeypatch: pytest.Monk
     def make_urgent(task: Task[Any], lease: object) -> None:
         task.urgent, task.stuck_after_s = True, 0.15
 
-    monkeypatch.setattr(Task, "stuck_after_s", 0.05)
+    monkeypatch.setattr("tenure.stores.tasks.STUCK_AFTER_S", 0.05)
     monkeypatch.setattr(holding, "_make_urgent", make_urgent)
     asyncio.run(main())
 

@@ -104,9 +104,13 @@ class LeaseState:
             being renewed.
     """
 
-    choice = ""
-    previous = ""
-    on_release: Callable[[Outcome], object] | None = None
+    # Without slots, CPython gives an object with about 30 attributes a larger and slower dictionary.
+    __slots__ = (
+        "__weakref__", "acq_id", "auto_extend", "callbacks", "choice", "detail", "free_early", "granted_ms", "handle",
+        "interrupted", "key", "lease_ms", "longest_ms", "name", "node_id", "on_release", "own_deadline", "owner",
+        "previous", "process", "reason", "released_by_holder", "renew", "renew_every_s", "renewed_at", "runs_until",
+        "session", "slot", "timer", "token", "warned", "warnings", "was_lost",
+    )  # fmt: skip
 
     def __init__(
         self,
@@ -144,6 +148,9 @@ class LeaseState:
         self.warned = False
         self.warnings = 0
         self.timer: Timer | None = None
+        self.choice = ""
+        self.previous = ""
+        self.on_release: Callable[[Outcome], object] | None = None
         self.handle: object = None
         self.callbacks: dict[object, Callable[[], object]] | None = None
 

@@ -71,6 +71,12 @@ class CallLoop:
         thread: the I/O thread's identifier, or 0 until it has run.
     """
 
+    # Without slots, CPython gives an object with about 30 attributes a larger and slower dictionary.
+    __slots__ = (
+        "__dict__", "_drained", "_env", "_inbox", "_process", "_woken_after", "call_later", "clock", "closing",
+        "entropy", "last_tasks", "open_calls", "random", "stopped", "thread",
+    )  # fmt: skip
+
     listeners: Sequence[LoopListener] = ()
 
     def __init__(self, env: Timers) -> None:

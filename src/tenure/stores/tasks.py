@@ -92,25 +92,13 @@ class Task(Awaited, Generic[T]):
         retry_max_s: the maximum backoff between retries.
     """
 
-    outcome_unknown = background = urgent = retrying = ends_quietly = False
-    wanted: Callable[[], bool] | None = None
-    ended: Callable[[BaseException | None], object] | None = None
-    undo: Callable[[T], object] | None = None
-    timeout_result: T | None = None
-    stuck_after_s = STUCK_AFTER_S
-    retry_max_s = RETRY_MAX_S
-
-    _rule: Rule[T] | None = None
-    _request: Request | None = None
-    _pending: Sequence[PendingRequest] = ()
-    _timer: Timer | None = None
-    _retry_s = RETRY_MIN_S
-    _last_failure_was_a_write = False
-    _key_lock: WaitQueue | None = None
-    _admissions: tuple[WaitQueue, ...] = ()
-    _listens: tuple[str, str] | None = None
-    _woken = _over = _given_up = False
-    _value: T | None = None
+    # Without slots, CPython gives an object with about 30 attributes a larger and slower dictionary.
+    __slots__ = (
+        "_admissions", "_answers", "_began", "_description", "_given_up", "_key_lock", "_last_failure_was_a_write",
+        "_listens", "_loop", "_make", "_over", "_pending", "_request", "_retry_s", "_rule", "_timer", "_value",
+        "_waits", "_woken", "ended", "ends_quietly", "outcome_unknown", "retry_max_s", "retrying", "stuck_after_s",
+        "timeout_result", "timeout_s", "undo", "until", "urgent", "wanted",
+    )  # fmt: skip
 
     def __init__(
         self, loop: StoreLoop, about: str, rule: Callable[[Task[T]], Rule[T]], timeout_s: float, *, waits: bool = False
@@ -120,9 +108,27 @@ class Task(Awaited, Generic[T]):
         self._make = rule
         self._waits = waits
         self._began = loop.clock()
-        self._answers: dict[PendingRequest, Any] = {}
         self.timeout_s = timeout_s
         self.until = self._began + timeout_s
+        self.outcome_unknown = self.urgent = self.retrying = self.ends_quietly = False
+        self.wanted: Callable[[], bool] | None = None
+        self.ended: Callable[[BaseException | None], object] | None = None
+        self.undo: Callable[[T], object] | None = None
+        self.timeout_result: T | None = None
+        self.stuck_after_s = STUCK_AFTER_S
+        self.retry_max_s = RETRY_MAX_S
+        self._rule: Rule[T] | None = None
+        self._request: Request | None = None
+        self._pending: Sequence[PendingRequest] = ()
+        self._answers: dict[PendingRequest, Any] = {}
+        self._timer: Timer | None = None
+        self._retry_s = RETRY_MIN_S
+        self._last_failure_was_a_write = False
+        self._key_lock: WaitQueue | None = None
+        self._admissions: tuple[WaitQueue, ...] = ()
+        self._listens: tuple[str, str] | None = None
+        self._woken = self._over = self._given_up = False
+        self._value: T | None = None
 
     # The ``Call`` interface.
 
