@@ -243,7 +243,7 @@ class BackendAccess:
         retried = False
         for pause_s in itertools.chain(RETRY_PAUSES_S, [None]):
             try:
-                return (await self._write_once(write, retried=retried)).version
+                written: Record = await (self._write_again(write) if retried else self._write(write))
             except VersionConflictError:
                 raise
             except CoordinationError as error:
@@ -255,14 +255,16 @@ class BackendAccess:
                 ):
                     raise
                 retried = True
+            else:
+                return written.version
             await self.sleep(pause_s)
         raise AssertionError("the last error is always raised")
 
-    async def _write_once(self, write: Write, *, retried: bool) -> Record:
+    async def _write_again(self, write: Write) -> Record:
         try:
             written: Record = await self._write(write)
         except VersionConflictError:
-            if not retried or (found := await self._get(write.key.decode())) is None or found.value != write.value:
+            if (found := await self._get(write.key.decode())) is None or found.value != write.value:
                 raise
             return found
         return written
