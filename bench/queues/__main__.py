@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import itertools
 import math
 import signal
 import statistics
@@ -122,8 +123,9 @@ def measure(server: DurablePostgres, options: argparse.Namespace) -> Results:
             name: stack.enter_context(closing(Contestant(program, checkout, BACKENDS if program == TENURE else ())))
             for name, (program, checkout) in entrants(options).items()
         }
-        for measurement in plan(options) * options.rounds:
-            for name, contestant in contestants.items():
+        for number, measurement in itertools.product(range(options.rounds), plan(options)):
+            # The order is reversed in every other round, so that no library always follows the same one.
+            for name, contestant in list(contestants.items())[:: -1 if number % 2 else 1]:
                 if not measurement.applies_to(contestant.program):
                     continue
                 began = time.monotonic()
