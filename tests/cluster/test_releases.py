@@ -83,6 +83,7 @@ class Update:
 
 
 @pytest.mark.timeout(900)
+@pytest.mark.campaign
 def test_group_is_updated_node_by_node(tmp_path: Path) -> None:
     newer = build_next_release(tmp_path / "next")
     with NodeGroup(tmp_path) as group, tenure.connect(group.endpoints, role="admin", timeout=WITHIN_S) as coordinator:

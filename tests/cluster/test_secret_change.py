@@ -50,7 +50,7 @@ def roll_out(replicas: list[LockingReplica], *secrets: str) -> None:
 
 
 @pytest.mark.shows("M10", "T18")
-@pytest.mark.parametrize(("found_by", "count"), [("discover", 5), ("peers", 3)])
+@pytest.mark.parametrize(("found_by", "count"), [pytest.param("discover", 5, marks=pytest.mark.campaign), ("peers", 3)])
 def test_two_rollouts_replace_the_secret_while_locks_are_taken(tmp_path: Path, found_by: str, count: int) -> None:
     addresses = [f"127.0.0.1:{port}" for port in free_ports(count)]
     replicas = [

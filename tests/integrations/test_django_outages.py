@@ -183,7 +183,9 @@ def status_of(port: int, path: str) -> int | None:
     ("count", "group"), [(30, 1), pytest.param(1000, 3, marks=pytest.mark.campaign)], indirect=["group"]
 )
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("database", ["postgresql", "mysql", "mariadb", "sqlite"], indirect=True)
+@pytest.mark.parametrize(
+    "database", ["postgresql", pytest.param("mysql", marks=pytest.mark.campaign), "mariadb", "sqlite"], indirect=True
+)
 def test_each_committed_sign_up_gets_one_run(
     database: dict[str, Any], count: int, tmp_path: Path, group: NodeGroup
 ) -> None:
@@ -270,7 +272,9 @@ with transaction.atomic():
 """
 
 
-@pytest.mark.parametrize("database", ["postgresql", "mysql", "mariadb"], indirect=True)
+@pytest.mark.parametrize(
+    "database", ["postgresql", "mysql", pytest.param("mariadb", marks=pytest.mark.campaign)], indirect=True
+)
 def test_project_works_before_and_after_its_migration(
     database: dict[str, Any], tmp_path: Path, group: NodeGroup
 ) -> None:

@@ -160,6 +160,7 @@ class TestAgentOnAMachineWhoseClockIsAhead:
         assert gets_lease(63)
 
 
+@pytest.mark.campaign
 def test_cluster_of_three_survives_the_loss_of_its_leader(tmp_path: Path) -> None:
     def leads(member: Consul) -> bool:
         return bool(member.execute("agent/self", None)["Stats"]["consul"]["leader"] == "true")

@@ -81,6 +81,7 @@ def test_clock_of_mongos_counts_as_a_gateways(server: Mongodb, monkeypatch: pyte
         assert store.clock_source == "gateway"
 
 
+@pytest.mark.campaign
 def test_cluster_of_three_survives_the_loss_of_its_leader(tmp_path: Path) -> None:
     needs("mongodb", "pymongo", "mongod")
     members = [Mongodb("--replSet=three", "--wiredTigerCacheSizeGB=0.25") for _ in range(3)]

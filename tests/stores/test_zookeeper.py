@@ -95,6 +95,7 @@ def test_tls_works_and_only_the_creator_may_use_the_nodes(server: Zookeeper, cap
     assert PASSWORD not in caplog.text
 
 
+@pytest.mark.campaign
 def test_cluster_of_three_survives_the_loss_of_its_leader(tmp_path: Path) -> None:
     needs("zookeeper", "kazoo", "java", JARS[0])
     members = [Zookeeper() for _ in range(3)]

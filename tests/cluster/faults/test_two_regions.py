@@ -101,6 +101,7 @@ def check_regions(home: Worker, far: Worker, partitioned: Callable[[], AbstractC
             assert earlier.token < later.token, f"the tokens of {name} do not increase"
 
 
+@pytest.mark.campaign
 def test_postgresql_in_two_regions(tmp_path: Path) -> None:
     with ExitStack() as stack:
         postgres = stack.enter_context(Postgres().running())
@@ -112,7 +113,7 @@ def test_postgresql_in_two_regions(tmp_path: Path) -> None:
         check_regions(home, far, proxy.partitioned)
 
 
-@pytest.mark.parametrize("leader_region", ["home", "far"])
+@pytest.mark.parametrize("leader_region", [pytest.param("home", marks=pytest.mark.campaign), "far"])
 def test_raft_in_two_regions(tmp_path: Path, leader_region: str) -> None:
     with LinkedGroup(tmp_path, options=("--durability", "process")) as group, ExitStack() as stack:
         links = group.links

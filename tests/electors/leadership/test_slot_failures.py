@@ -35,7 +35,7 @@ def start_group(service: Service, database: Database, replicas: int, slots: int 
     return [Replica(service, database.run_pass, pause=10, max_leaders=slots) for _ in range(replicas)]
 
 
-@pytest.mark.parametrize("replicas", [3, 5])
+@pytest.mark.parametrize("replicas", [3, pytest.param(5, marks=pytest.mark.campaign)])
 @pytest.mark.parametrize("after_s", [20, PASS_S + 30], ids=["first pass", "later pass"])
 @pytest.mark.parametrize("drops", [1, 2, 3])
 def test_errors_that_hit_all_slots_at_once_count_as_for_a_single_leader(

@@ -73,7 +73,7 @@ def workers(place: str, tmp_path: Path) -> Iterator[Workers]:
         process.wait()
 
 
-@pytest.mark.parametrize("place", [None, Postgres, Redis], indirect=True)
+@pytest.mark.parametrize("place", [None, Postgres, pytest.param(Redis, marks=pytest.mark.campaign)], indirect=True)
 @pytest.mark.shows("K17")
 def test_kills_freeze_and_changing_tenants_neither_repeat_nor_lose_work(
     operator: tenure.Coordinator, workers: Workers

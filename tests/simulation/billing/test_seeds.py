@@ -17,7 +17,9 @@ def test_same_seed_gives_same_months() -> None:
 
 @pytest.mark.shows("M18", "M20", "M21", "N15", "N16", "N17")
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("profile", ["recipe-store", "keys-raft", "keys-monthly-store"])
+@pytest.mark.parametrize(
+    "profile", ["recipe-store", pytest.param("keys-raft", marks=pytest.mark.campaign), "keys-monthly-store"]
+)
 def test_a_year(profile: str) -> None:
     run_seeds("billing", profile, seeds(1))
 

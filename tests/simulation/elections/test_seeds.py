@@ -30,7 +30,7 @@ def test_same_seed_gives_same_calls(kind: str, is_blocking: bool) -> None:
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("profile", PROFILES)
 def test_seeds(profile: str) -> None:
-    run_seeds("elections", profile, seeds(3 if profile in SMALL_PROFILES else 2))
+    run_seeds("elections", profile, seeds(2 if profile in SMALL_PROFILES else 1))
 
 
 @pytest.mark.campaign

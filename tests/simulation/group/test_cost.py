@@ -44,6 +44,7 @@ def test_replicas_need_few_handshakes(count: int) -> None:
     assert in_a_minute / count <= 18
 
 
+@pytest.mark.campaign
 def test_many_replicas_without_a_leader_cause_little_work() -> None:
     """Otherwise a leader that was lost for lack of CPU time is lost again and again."""
     count = 3 * ASK_ALL_UP_TO

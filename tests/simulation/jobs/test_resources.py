@@ -100,7 +100,7 @@ def exports(request: pytest.FixtureRequest) -> Iterator[Exports]:
         yield found
 
 
-@pytest.mark.parametrize("backend", ["store", "local"])
+@pytest.mark.parametrize("backend", [pytest.param("store", marks=pytest.mark.campaign), "local"])
 def test_requests_grow_linearly_with_a_customers_backlog(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
     requests = [0]
 
