@@ -45,7 +45,7 @@ class Codec:
         stored = {}
         for name, default, dump in self._dumpers:
             value = getattr(instance, name)
-            if value == default:
+            if value is default or value == default:
                 continue
             if dump is not None and value is not None:
                 value = dump(value)

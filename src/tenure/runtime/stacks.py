@@ -11,10 +11,8 @@ from typing import Any
 
 
 def current_task_or_thread() -> weakref.ref[asyncio.Task[Any]] | int:
-    try:
-        task = asyncio.current_task()
-    except RuntimeError:
-        task = None
+    loop = asyncio._get_running_loop()
+    task = None if loop is None else asyncio.current_task(loop)
     # A strong reference would keep a failed task's traceback, and with it a lock that was never exited.
     return threading.get_ident() if task is None else weakref.ref(task)
 

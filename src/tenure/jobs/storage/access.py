@@ -52,13 +52,14 @@ class BackendAccess:
 
     def __init__(self, coordinator: AnyCoordinator, timeout: float | None = None) -> None:
         self.coordinator = coordinator
+        self._backends = coordinator._backends
         self.blocks = isinstance(coordinator, BaseCoordinator)
         self.monotonic = coordinator.blocking.monotonic
         self.timeout = timeout
 
     @property
     def backend(self) -> Backend:
-        return self.coordinator._backends.get()
+        return self._backends.get()
 
     @property
     def outbox(self) -> Outbox | None:
@@ -68,7 +69,7 @@ class BackendAccess:
 
     def clocks(self) -> tuple[float, float]:
         """Return this machine's wall-clock time and the server's, as Unix timestamps."""
-        backend = self.backend
+        backend = self._backends.get()
         wall = backend.loop.wall()
         server = backend.server_wall()
         return wall, wall if server is None or abs(server - wall) <= SKEW_TOLERANCE_S else server
