@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import subprocess
 import sys
 import tempfile
+from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
@@ -17,7 +19,7 @@ from bench.delay import delayed, measured_round_trip_s
 from bench.group import environ_for
 from bench.peers import install, page
 from bench.peers.page import PARTS, Group, Results, server_of
-from bench.peers.servers import SYSTEMS, Leader, tenure, version
+from bench.peers.servers import SYSTEMS, Leader, version
 from bench.report import ROOT, argument_parser, disk_speed, print_line, surroundings
 
 ROUNDS = 3
@@ -25,7 +27,8 @@ QUICK_SECONDS = 0.3
 JIT_WARM_UP_S = 40.0
 MEASURED_WITHIN_S = 60
 PEERS = ("pysyncobj", "redis", "postgresql", "etcd", "zookeeper")
-BASELINE = "tenure-baseline"
+# The systems that --baseline compares, each with the name of the same system in the other checkout.
+BASELINES = {"tenure-secret": "tenure-secret-baseline", "tenure": "tenure-baseline"}
 
 DESCRIPTION = """\
 Compares tenure with the locks of PySyncObj, Redis, PostgreSQL, etcd and ZooKeeper on this machine.
@@ -46,8 +49,7 @@ installed system-wide. PostgreSQL, pytest, a C compiler and libnghttp2-dev must 
     python -m bench.peers --part throughput          run one part and update its tables
     python -m bench.peers --quick                    run one short round and only print the results
     python -m bench.peers --quick --only redis       compare only tenure and Redis
-    python -m bench.peers --part contended --only tenure --baseline PATH
-                                                     compare only two versions of tenure
+    python -m bench.peers --baseline PATH            compare only the rates on Raft with another version of tenure
 """
 
 
@@ -94,33 +96,38 @@ def run_round(
                 with delayed(address, page.ROUND_TRIP_S) as proxy:
                     figures = measure(group, system, proxy.address)
             else:
-                figures = measure(group, system, address, baseline if system == BASELINE else None)
+                figures = measure(group, system, address, baseline if system in BASELINES.values() else None)
             results.setdefault(group.title, {}).setdefault(system, []).append(figures)
             print_line(f"round {number + 1}, {group.title}, {system}: {progress(group, figures)}", sys.stderr)
 
 
-def with_baseline(group: Group) -> Group:
-    """Add the other version of tenure next to this one, if the group measures a Raft group."""
-    return replace(group, systems=(BASELINE, *group.systems)) if "tenure" in group.systems else group
+def with_baselines(groups: Sequence[Group]) -> list[Group]:
+    """Return a group for each rate on Raft. It has only the two versions of tenure, so each goes first in turn."""
+    return [
+        replace(group, title=f"{group.title}, {page.LOCKS[system]}", systems=(system, other))
+        for group, (system, other) in itertools.product(groups, BASELINES.items())
+        if "tenure" in group.systems and system in group.systems and not group.once
+    ]
 
 
 def against_baseline(results: Results) -> str:
     body = []
     for title, found in results.items():
-        rates = {name for figures in found.get(BASELINE, []) for name in figures or () if "per_s" in name}
-        body += [[title, name, page.ratio(found["tenure"], found[BASELINE], name)] for name in sorted(rates)]
-    return page.rows(["", "figure", "speedup over the baseline"], body)
+        own, other = found.values()
+        rates = {name for figures in own + other for name in figures or () if "per_s" in name}
+        failed = str((own + other).count(None))
+        body += [[title, name, page.ratio(own, other, name), failed] for name in sorted(rates)]
+    return page.rows(["", "figure", "speedup over the baseline", "failed measurements"], body)
 
 
 def run_part(
     part: page.Part, peers: list[str], rounds: int, quick: bool, baseline: Path | None
 ) -> tuple[Results, dict[str, str]]:
     """Start the servers that one part needs and measure it. Return the results and the environment."""
-    groups = [with_baseline(group) if baseline else group for group in part.groups]
+    groups = with_baselines(part.groups) if baseline else list(part.groups)
     if quick:
         groups = [replace(group, seconds=QUICK_SECONDS) for group in groups]
-    systems = dict(SYSTEMS)
-    systems[BASELINE] = partial(tenure, durability="fsync", checkout=baseline)
+    systems = SYSTEMS | {other: partial(SYSTEMS[system], checkout=baseline) for system, other in BASELINES.items()}
     needed = dict.fromkeys(server_of(system) for group in groups for system in group.systems)
     about, results, leaders = {"rounds": str(rounds), **surroundings(part.clients)}, Results(), {}
     with ExitStack() as stack:
@@ -148,7 +155,7 @@ def main() -> None:
     parser.add_argument("--quick", action="store_true", help="run one short round without updating the page")
     parser.add_argument("--only", help="compare only with these systems, such as redis,etcd; does not update the page")
     parser.add_argument("--rounds", type=int, default=ROUNDS, help=f"number of rounds (default {ROUNDS})")
-    parser.add_argument("--baseline", type=Path, metavar="PATH", help="also measure this built checkout of tenure")
+    parser.add_argument("--baseline", type=Path, metavar="PATH", help="compare only with this built checkout of tenure")
     options = parser.parse_args()
     baseline = options.baseline and options.baseline.resolve()
     if baseline and not (baseline / "src" / "tenure").is_dir():
@@ -164,13 +171,14 @@ def main() -> None:
             print_line(f"{name}: installing missing dependencies", sys.stderr)
             if PARTS[name].clients:
                 install.libraries()
-            if name == "throughput" and "etcd" in peers:
+            if name == "throughput" and "etcd" in peers and not baseline:
                 etcd_load_generator()
             results, about = run_part(PARTS[name], peers, rounds, options.quick, baseline)
+            if baseline:
+                print_line(f"{against_baseline(results)}\n\n{page.environment(about)}\n")
+                continue
             sections = page.sections(name, results, about)
             print_line("\n\n".join(sections.values()) + "\n")
-            if baseline:
-                print_line(against_baseline(results))
             if not options.quick and not options.only:
                 page.write(sections)
     except (install.CannotInstall, NoLoadGenerator) as reason:

@@ -19,7 +19,7 @@ from pathlib import Path
 
 import pytest
 
-from bench.group import running_group
+from bench.group import environ_for, running_group
 from bench.peers import install, with_pysyncobj
 from bench.peers.locks import ROW_TABLE, SECRET, url
 from tenure.stores import lookup
@@ -81,11 +81,14 @@ def tenure(directory: Path, durability: str, checkout: Path | None = None) -> It
 
 
 @contextmanager
-def tenure_with_secret(directory: Path) -> Iterator[Leader]:
+def tenure_with_secret(directory: Path, checkout: Path | None = None) -> Iterator[Leader]:
     """Run a Raft group as in production, where the secret encrypts every connection."""
     (directory / "secret").write_text(SECRET)
     options = ["--durability", "fsync", "--log-level", "info", "--secret-file", str(directory / "secret")]
-    with NodeGroup(directory, 3, options, secret=SECRET) as group:
+    group = NodeGroup(directory, 3, options, secret=SECRET)
+    for node in group.nodes:
+        node.environ = environ_for(checkout)
+    with group:
         yield lambda: group.leader().address
 
 
@@ -205,7 +208,7 @@ def zookeeper(directory: Path) -> Iterator[Leader]:
         )
 
 
-SYSTEMS: dict[str, Callable[[Path], AbstractContextManager[Leader]]] = {
+SYSTEMS: dict[str, Callable[..., AbstractContextManager[Leader]]] = {
     "table": no_server,
     "dict": no_server,
     "tenure": partial(tenure, durability="fsync"),
