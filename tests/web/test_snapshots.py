@@ -19,6 +19,7 @@ def test_slow_status_response_is_not_cached_for_long() -> None:
     class Slow:
         blocking = SimpleNamespace(monotonic=lambda: now_s)
         promises = SimpleNamespace(raft_group=True, poll_interval=0)
+        _backends = None
         asked = 0
 
         async def status(self, *, timeout: float) -> Any:
