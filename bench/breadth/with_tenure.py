@@ -362,6 +362,25 @@ def simulated_hours(trial: Trial) -> None:
                 fake.clock.advance(HOUR_S * trial.size)
         assert len(calls) >= trial.size, f"{title} ran only {len(calls)} times"
 
+    def loop(stop: threading.Event) -> None:
+        while not stop.wait(HOUR_S):
+            calls.append(None)
+
     calls: list[object] = []
+    measure("a leader with a loop", lambda fake: tenure.leader(fake, "consumer")(loop))
     measure("an hourly leader", lambda fake: tenure.leader(fake, "poller", pause=HOUR_S)(lambda: calls.append(None)))
     measure("an hourly schedule", lambda fake: tenure.scheduled(fake, "report", every=HOUR_S)(calls.append))
+
+    async def poll() -> None:
+        calls.append(None)
+
+    async def with_asyncio(fake: FakeCoordinator) -> None:
+        async with tenure.aio.leader(fake.aio, "poller", pause=HOUR_S)(poll):
+            await asyncio.to_thread(fake.clock.advance, 60)
+            with trial.measure("FakeCoordinator, an hourly asyncio leader", trial.size, "hour"):
+                await asyncio.to_thread(fake.clock.advance, HOUR_S * trial.size)
+
+    calls.clear()
+    with FakeCoordinator() as fake:
+        asyncio.run(with_asyncio(fake))
+    assert len(calls) >= trial.size, f"the asyncio leader ran only {len(calls)} times"

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 from unittest.mock import patch
 
 import pytest
 
 import tenure
+import tenure.aio
 from tenure.cluster.client.link.dispatcher import Dispatcher
 from tenure.cluster.client.link.leader_link import LeaderLink
 from tenure.electors.reports.reading import read_reports
@@ -56,14 +58,63 @@ def test_idle_hour_takes_few_polls_and_thread_switches(tenure_fake: FakeCoordina
             spy_on(LeaderLink, "_beat") as checks,
             spy_on(ManualEnv, "settle") as switches,
             spy_on(Dispatcher, "start") as requests,
+            spy_on(ManualEnv, "_fire") as timers,
         ):
             tenure_fake.clock.advance(2 * HOUR_S)
         assert tenure_fake.problems() == []
     assert [calls[-1] - calls[-2], calls[-2] - calls[-3]] == pytest.approx([HOUR_S, HOUR_S], abs=0.1)
-    # Without the savings, these are over 5,000, 12,000 and 4,000.
+    # Without the savings, these are over 5,000, 12,000, 4,000 and 4,000.
     assert checks.call_count == 0
     assert switches.call_count < 50
     assert requests.call_count < 600
+    assert timers.call_count < 1000
+
+
+@pytest.mark.parametrize("kind", ["leader", "schedule", "loop"])
+def test_idle_hour_with_asyncio_takes_few_timers_and_thread_switches(tenure_fake: FakeCoordinator, kind: str) -> None:
+    calls = []
+
+    async def note(due: object = None) -> None:
+        calls.append(tenure_fake.clock.now())
+
+    async def loop(stop: Any) -> None:
+        while not await stop.wait(HOUR_S):
+            await note()
+
+    services: dict[str, Any] = {
+        "leader": lambda: tenure.aio.leader(tenure_fake.aio, "hourly", pause=HOUR_S)(note),
+        "schedule": lambda: tenure.aio.scheduled(tenure_fake.aio, "hourly", every=HOUR_S)(note),
+        "loop": lambda: tenure.aio.leader(tenure_fake.aio, "hourly")(loop),
+    }
+
+    async def main() -> None:
+        async with services[kind]():
+            await asyncio.to_thread(tenure_fake.clock.advance, HOUR_S)
+            with spy_on(ManualEnv, "settle") as switches, spy_on(ManualEnv, "_fire") as timers:
+                await asyncio.to_thread(tenure_fake.clock.advance, 2 * HOUR_S)
+        assert switches.call_count < 50
+        assert timers.call_count < 1000
+
+    asyncio.run(main())
+    assert [calls[-1] - calls[-2], calls[-2] - calls[-3]] == pytest.approx([HOUR_S, HOUR_S], abs=0.1)
+
+
+def test_event_loop_that_blocks_after_a_quiet_time_is_reported(tenure_fake: FakeCoordinator) -> None:
+    async def idle(stop: Any) -> None:
+        await stop.wait()
+
+    def advance_and_look() -> list[Any]:
+        tenure_fake.clock.advance(SPAN_S)
+        return tenure_fake.problems()
+
+    async def main() -> None:
+        async with tenure.aio.leader(tenure_fake.aio, "idle")(idle):
+            assert await asyncio.to_thread(advance_and_look) == []
+            with ThreadPoolExecutor() as pool:
+                problems = pool.submit(advance_and_look).result()
+            assert "event loop is blocked" in str(problems)
+
+    asyncio.run(main())
 
 
 def test_leader_sees_a_current_report_and_lease_after_a_quiet_hour(tenure_fake: FakeCoordinator) -> None:
@@ -104,6 +155,38 @@ def test_outage_after_a_quiet_time_ends_the_lease_on_time(tenure_fake: FakeCoord
         assert not lease.lost.is_set()
         tenure_fake.clock.advance(0.02)
         assert lease.lost.is_set()
+
+
+def test_lease_is_not_renewed_during_a_quiet_outage(tenure_fake: FakeCoordinator) -> None:
+    with tenure.leader(tenure_fake, "hourly", pause=HOUR_S, lease_time=SPAN_S)(lambda: None) as leader:
+        tenure_fake.clock.advance(1)
+        assert leader.is_leader
+        with tenure_fake.outage():
+            tenure_fake.clock.advance(SPAN_S + 100)
+            assert not leader.is_leader
+
+
+def test_leases_of_different_lengths_last_through_a_quiet_time(tenure_fake: FakeCoordinator) -> None:
+    lengths_s = [2, 10, SPAN_S]
+    leases = [tenure_fake.acquire(f"job-{each}", lease_time=each, auto_extend=True) for each in lengths_s]
+    with hourly(tenure_fake, "loop", []):
+        tenure_fake.clock.advance(HOUR_S)
+    for lease, length_s in zip(leases, lengths_s, strict=True):
+        assert lease is not None
+        assert length_s / 2 < lease.remaining() <= length_s
+
+
+def test_call_times_out_in_a_quiet_time_on_time(tenure_fake: FakeCoordinator) -> None:
+    lasted_s = []
+
+    def hang(stop: threading.Event) -> None:
+        began = tenure_fake.clock.now()
+        stop.wait()
+        lasted_s.append(tenure_fake.clock.now() - began)
+
+    with tenure.leader(tenure_fake, "hanging", timeout=SPAN_S)(hang):
+        tenure_fake.clock.advance(SPAN_S + 400)
+    assert lasted_s[0] == pytest.approx(SPAN_S, abs=2)
 
 
 def test_call_that_hangs_in_a_quiet_time_is_reported_on_time(tenure_fake: FakeCoordinator) -> None:

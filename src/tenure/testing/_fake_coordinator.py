@@ -24,6 +24,7 @@ from tenure.runtime.errors import LossReason, UsageError
 from tenure.runtime.io_thread import IoThread
 from tenure.runtime.waiters import Waiter
 from tenure.testing._manual_clock import ManualClock, ManualEnv
+from tenure.testing._renewals import DirectRenewals
 
 # The number of event loop iterations that is enough for a request to reach the in-memory node and be answered.
 ITERATIONS: Final = 50
@@ -173,6 +174,7 @@ class FakeCoordinator(Coordinator):
                 client.call_tracker = io.env.handoffs
                 held = client.held.leases
                 io.env.has_stray_lease = lambda: node.server.table.lease_count != len(held)
+                io.env.direct_renewals = lambda: DirectRenewals(client, node)
             super().__init__(client)
             self._raft = client
         except BaseException:

@@ -144,6 +144,13 @@ class Handoffs:
             is_unchanged = since in (None, self.changes) or self._has_given_up
             return is_unchanged and not self._busy()
 
+    def is_responsive(self, loop: asyncio.AbstractEventLoop) -> bool:
+        """Return whether a service's loop has run all that it was sent, and has no call that goes on in real time."""
+        with self._changed:
+            is_behind = self._has_given_up or loop in self._woken or loop in self._checked
+            has_running_call = any(state.loop is loop and not state.is_waiting() for state in self._calls.values())
+            return self._can_run(loop) and not is_behind and not has_running_call
+
     def wait_until_idle(self) -> None:
         with self._changed:
             if self._moment != self._clock():

@@ -26,11 +26,14 @@ from tenure.runtime.threads import SimpleQueue
 from tenure.runtime.waiters import ALIVE_CHECK_S, reap_closed_loops
 from tenure.testing._handoffs import Handoffs
 from tenure.testing._quiet import LEAD_S, QUIET_S, Purpose
+from tenure.testing._renewals import DirectRenewals
 
 START_S: Final = 1000.0
 # If the loop is still busy after this many iterations without time passing, stop waiting for it to become idle.
 ITERATIONS_MAX: Final = 100_000
 QUIET_ITERATIONS: Final = 4
+# After this many direct renewals, the loop gets to run what other threads have sent it.
+DIRECT_RENEWALS_MAX: Final = 100
 # Cancelled timers are only purged when the total number of timers exceeds this.
 PURGE_MIN_TIMERS: Final = 100
 
@@ -143,6 +146,8 @@ class _Settling:
     # When there last was activity, and until when polls are postponed. See ``_quiet.py``.
     active_at: float
     quiet_until: float = -math.inf
+    # Until when all upkeep runs as usual, although the polls are postponed.
+    upkeep_until: float = -math.inf
     results: SimpleQueue[float | BaseException] = field(default_factory=SimpleQueue)
     # The loop's iterations since the clock last moved, and how many of the latest ones had nothing to do.
     iterations: int = 0
@@ -169,6 +174,7 @@ class ManualEnv(RealEnv):
         self._has_request = False
         # Whether the node has a lease that this client does not hold. Only a poll might notice its expiry.
         self.has_stray_lease: Callable[[], bool] = lambda: True
+        self.direct_renewals: Callable[[], DirectRenewals] | None = None
         self._io: IoThread[RealEnv] | None = None
         self.handoffs = clock._handoffs
         self._ahead_s = 0.0
@@ -296,14 +302,15 @@ class ManualEnv(RealEnv):
     def _go_on(self, settling: _Settling) -> bool:
         """Move the clock to the next timer if that is allowed. Return False if the loop has settled."""
         clock = self._manual
-        may_move = clock._now < settling.until and len(clock._envs) == 1 and not self._uses_real_time
-        # In this order, because a call sends its request before it becomes idle.
-        if not may_move or not self.handoffs.is_idle() or self._pending:
+        if not self._may_move(settling):
             has_polls = bool(self._postponed)
             self._note_activity(settling)
             return has_polls
         if clock._now - settling.active_at >= QUIET_S and settling.quiet_until == -math.inf:
             self._plan_quiet(settling)
+        if self._postponed and clock._now >= settling.upkeep_until and self.direct_renewals is not None:
+            self._skip_upkeep(settling, self.direct_renewals())
+            return True
         due = min(self._next_due(), settling.until)
         if clock._now < settling.quiet_until <= due:
             clock._now = settling.quiet_until
@@ -311,6 +318,29 @@ class ManualEnv(RealEnv):
         else:
             clock._now = max(clock._now, due)
         return True
+
+    def _may_move(self, settling: _Settling) -> bool:
+        clock = self._manual
+        is_in_charge = clock._now < settling.until and len(clock._envs) == 1 and not self._uses_real_time
+        # In this order, because a call sends its request before it becomes idle.
+        return is_in_charge and self.handoffs.is_idle() and not self._pending
+
+    def _skip_upkeep(self, settling: _Settling, renewals: DirectRenewals) -> None:
+        """Move the clock past the timers that are not needed yet. They fire late, and then find nothing to do."""
+        clock = self._manual
+        end = settling.quiet_until
+        for due, _, timer in self._timers:
+            if not timer.cancelled:
+                end = min(end, Purpose(timer.fn, timer.args).needed_at(due, self.handoffs))
+        for _ in range(DIRECT_RENEWALS_MAX):
+            if clock._now + renewals.interval_s >= end:
+                # The timer at ``end`` may wake tasks, which need some iterations of the loop before the next skip.
+                settling.upkeep_until = end + renewals.interval_s
+                return
+            renewals.renew(clock._now)
+            if not self._may_move(settling):
+                return
+            clock._now += renewals.interval_s
 
     def _fire(self, timer: _Timer, settling: _Settling) -> None:
         if timer.cancelled:
@@ -321,7 +351,7 @@ class ManualEnv(RealEnv):
             return
         if purpose.is_activity:
             self._note_activity(settling)
-        timer.fire()
+        purpose.run(timer.fire, self.handoffs)
 
     def _plan_quiet(self, settling: _Settling) -> None:
         """Postpone the polls until shortly before the next activity, if there is time for that."""
@@ -338,7 +368,7 @@ class ManualEnv(RealEnv):
 
     def _note_activity(self, settling: _Settling) -> None:
         settling.active_at = self.clock()
-        settling.quiet_until = -math.inf
+        settling.quiet_until = settling.upkeep_until = -math.inf
         self._resume_polls()
 
     def _resume_polls(self) -> None:
