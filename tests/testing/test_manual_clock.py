@@ -22,6 +22,7 @@ from tenure.runtime.steps import without_loop
 from tenure.runtime.waiters import TaskWaiter
 from tenure.testing import FakeCoordinator, ManualClock, eventually
 from tenure.testing._manual_clock import ManualEnv
+from tenure.testing._renewals import DirectRenewals
 
 pytestmark = pytest.mark.quick
 
@@ -115,6 +116,39 @@ def test_event_loop_that_blocks_after_a_quiet_time_is_reported(tenure_fake: Fake
             assert "event loop is blocked" in str(problems)
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("limit", ["timeout", "late_after"])
+def test_clock_does_not_outrun_the_heartbeats_of_a_task(tenure_fake: FakeCoordinator, limit: str) -> None:
+    calls = []
+
+    async def beat() -> None:
+        while True:
+            tenure.heartbeat()
+            await asyncio.sleep(0)
+
+    async def work(stop: Any) -> None:
+        calls.append(asyncio.create_task(beat()))
+        await stop.wait()
+        calls[-1].cancel()
+
+    async def main() -> None:
+        options: dict[str, Any] = {limit: 30}
+        async with tenure.aio.leader(tenure_fake.aio, "busy", **options)(work):
+            with spy_on(DirectRenewals, "renew") as skips:
+                await asyncio.to_thread(tenure_fake.clock.advance, 200)
+            assert await asyncio.to_thread(tenure_fake.problems) == []
+        assert (len(calls), skips.call_count) == (1, 0)
+
+    asyncio.run(main())
+
+
+def test_long_lease_is_renewed_no_earlier_in_a_quiet_time(tenure_fake: FakeCoordinator) -> None:
+    lease = tenure_fake.acquire("job", lease_time=HOUR_S, auto_extend=True)
+    assert lease is not None
+    with hourly(tenure_fake, "leader", []):
+        tenure_fake.clock.advance(1000)
+    assert lease.remaining() < HOUR_S - 1000
 
 
 def test_leader_sees_a_current_report_and_lease_after_a_quiet_hour(tenure_fake: FakeCoordinator) -> None:

@@ -172,9 +172,7 @@ class FakeCoordinator(Coordinator):
             )
             if isinstance(io.env, ManualEnv):
                 client.call_tracker = io.env.handoffs
-                held = client.held.leases
-                io.env.has_stray_lease = lambda: node.server.table.lease_count != len(held)
-                io.env.direct_renewals = lambda: DirectRenewals(client, node)
+                io.env.renewals = DirectRenewals(client, node)
             super().__init__(client)
             self._raft = client
         except BaseException:

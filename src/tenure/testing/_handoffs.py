@@ -145,7 +145,7 @@ class Handoffs:
             return is_unchanged and not self._busy()
 
     def is_responsive(self, loop: asyncio.AbstractEventLoop) -> bool:
-        """Return whether a service's loop has run all that it was sent, and has no call that goes on in real time."""
+        """Return whether a service's loop has run all that it was sent, and all of its tracked calls are waiting."""
         with self._changed:
             is_behind = self._has_given_up or loop in self._woken or loop in self._checked
             has_running_call = any(state.loop is loop and not state.is_waiting() for state in self._calls.values())

@@ -172,9 +172,8 @@ class ManualEnv(RealEnv):
         self._thread = 0
         self._postponed: list[_Timer] = []
         self._has_request = False
-        # Whether the node has a lease that this client does not hold. Only a poll might notice its expiry.
-        self.has_stray_lease: Callable[[], bool] = lambda: True
-        self.direct_renewals: Callable[[], DirectRenewals] | None = None
+        # Without this, no timer is postponed or skipped.
+        self.renewals: DirectRenewals | None = None
         self._io: IoThread[RealEnv] | None = None
         self.handoffs = clock._handoffs
         self._ahead_s = 0.0
@@ -281,7 +280,7 @@ class ManualEnv(RealEnv):
         if self._has_request:
             self._has_request = False
             self._note_activity(settling)
-        # While the polls are postponed, only upkeep runs, which uses no tasks.
+        # While the polls are postponed, only upkeep runs, which needs no task to finish its work.
         needed = 0 if self._postponed else QUIET_ITERATIONS
         try:
             if settling.quiet > needed or settling.iterations > ITERATIONS_MAX:
@@ -306,11 +305,12 @@ class ManualEnv(RealEnv):
             has_polls = bool(self._postponed)
             self._note_activity(settling)
             return has_polls
-        if clock._now - settling.active_at >= QUIET_S and settling.quiet_until == -math.inf:
-            self._plan_quiet(settling)
-        if self._postponed and clock._now >= settling.upkeep_until and self.direct_renewals is not None:
-            self._skip_upkeep(settling, self.direct_renewals())
-            return True
+        if self.renewals is not None:
+            if clock._now - settling.active_at >= QUIET_S and settling.quiet_until == -math.inf:
+                self._plan_quiet(settling, self.renewals)
+            if self._postponed and clock._now >= settling.upkeep_until:
+                self._skip_upkeep(settling, self.renewals)
+                return True
         due = min(self._next_due(), settling.until)
         if clock._now < settling.quiet_until <= due:
             clock._now = settling.quiet_until
@@ -326,21 +326,22 @@ class ManualEnv(RealEnv):
         return is_in_charge and self.handoffs.is_idle() and not self._pending
 
     def _skip_upkeep(self, settling: _Settling, renewals: DirectRenewals) -> None:
-        """Move the clock past the timers that are not needed yet. They fire late, and then find nothing to do."""
+        """Move the clock past the timers that are not needed yet. They fire late, once, when the skip has ended."""
         clock = self._manual
         end = settling.quiet_until
         for due, _, timer in self._timers:
             if not timer.cancelled:
                 end = min(end, Purpose(timer.fn, timer.args).needed_at(due, self.handoffs))
+        step_s = renewals.interval_s()
         for _ in range(DIRECT_RENEWALS_MAX):
-            if clock._now + renewals.interval_s >= end:
-                # The timer at ``end`` may wake tasks, which need some iterations of the loop before the next skip.
-                settling.upkeep_until = end + renewals.interval_s
+            if clock._now + step_s >= end:
+                # If a request times out at ``end``, its task needs some iterations of the loop before the next skip.
+                settling.upkeep_until = end + step_s
                 return
-            renewals.renew(clock._now)
+            renewals.renew(clock._now, clock._now + step_s)
             if not self._may_move(settling):
                 return
-            clock._now += renewals.interval_s
+            clock._now += step_s
 
     def _fire(self, timer: _Timer, settling: _Settling) -> None:
         if timer.cancelled:
@@ -353,7 +354,7 @@ class ManualEnv(RealEnv):
             self._note_activity(settling)
         purpose.run(timer.fire, self.handoffs)
 
-    def _plan_quiet(self, settling: _Settling) -> None:
+    def _plan_quiet(self, settling: _Settling, renewals: DirectRenewals) -> None:
         """Postpone the polls until shortly before the next activity, if there is time for that."""
         now = self.clock()
         activity_at = settling.until
@@ -361,7 +362,7 @@ class ManualEnv(RealEnv):
             if not timer.cancelled:
                 purpose = Purpose(timer.fn, timer.args)
                 activity_at = min(activity_at, due if purpose.is_activity else now + purpose.quiet_for_s())
-        if activity_at - LEAD_S > now and not self.has_stray_lease():
+        if activity_at - LEAD_S > now and not renewals.has_stray_lease():
             settling.quiet_until = activity_at - LEAD_S
         else:
             settling.active_at = now

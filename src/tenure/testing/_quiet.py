@@ -10,8 +10,8 @@ leases alive and watches deadlines. Any other timer is *activity*, so a timer th
 make the clock slow. The beginning and the end of an advance are activity too, and so is any request while polls are
 postponed.
 
-While polls are postponed, the clock also skips upkeep until shortly before a deadline that it watches. The leases are
-still renewed after a third of their time, by ``_renewals.py``.
+While polls are postponed, the clock also skips the upkeep that cannot find anything yet. Meanwhile, ``_renewals.py``
+renews each lease within a third of its time.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from typing import Any, Final
 from tenure.cluster.client.link.timeouts import RESOLUTION_S, Deadlines
 from tenure.cluster.client.renewal import Session
 from tenure.cluster.server.server import Server
-from tenure.electors.leadership.calls import CallState, WatchedCall
+from tenure.electors.leadership.calls import WatchedCall
 from tenure.electors.leadership.watchdog import Watchdog
 from tenure.electors.reports.step_downs import StepDownPoll
 from tenure.electors.reports.writer import ReportWriter
@@ -33,7 +33,7 @@ from tenure.jobs.worker.dispatcher import JobDispatcher
 from tenure.jobs.worker.periodic import PeriodicTask
 from tenure.jobs.worker.rescuer import Rescuer
 from tenure.jobs.worker.ring import Ring
-from tenure.testing._handoffs import Handoffs
+from tenure.testing._handoffs import SILENCE_MAX, Handoffs
 
 # Long enough for every poll to see the effects of the last activity. The slowest takes 50 seconds.
 QUIET_S: Final = 60.0
@@ -82,14 +82,15 @@ class Purpose:
         if isinstance(owner, Deadlines):
             return max(due, min(owner._buckets, default=math.inf) * RESOLUTION_S)
         if isinstance(owner, Watchdog):
-            limits = map(_first_limit, owner._calls.copy())
-            return due if _needs_probe(owner, handoffs) else max(due, min(limits, default=math.inf))
+            # A task of the call may begin to send heartbeats at any time, and ``late_after`` counts from then on.
+            return due + owner._rules.late_after_s * SILENCE_MAX if _is_resting(owner, handoffs) else due
+        # Polls are postponed anyway. The other upkeep renews sessions, or waits for the expiry that a renewal prevents.
         return math.inf
 
     def run(self, fire: Callable[[], None], handoffs: Handoffs) -> None:
-        """Fire the timer. A watchdog does not probe a loop that is known to respond, which would be a handoff."""
+        """Fire the timer. A resting watchdog does not probe its event loop, because that would be a handoff."""
         watchdog = self._owner
-        if not isinstance(watchdog, Watchdog) or _needs_probe(watchdog, handoffs):
+        if not (isinstance(watchdog, Watchdog) and watchdog._probes_loop and _is_resting(watchdog, handoffs)):
             fire()
             return
         # The watchdog sends no probe while it waits for an answer.
@@ -105,14 +106,18 @@ class Purpose:
             self._owner._written_at += seconds
 
 
-def _needs_probe(watchdog: Watchdog, handoffs: Handoffs) -> bool:
-    return watchdog._probes_loop and not handoffs.is_responsive(watchdog._task.get_loop())
+def _is_resting(watchdog: Watchdog, handoffs: Handoffs) -> bool:
+    """Return whether the watchdog has nothing to find, because no limit is running and its event loop responds.
+
+    A limit that is running may belong to work in real time, whose heartbeats a faster clock would outrun. A supervisor
+    starts such work without telling the clock.
+    """
+    if watchdog._reporter.kind != "leader" or not all(map(_only_waits, watchdog._calls.copy())):
+        return False
+    return not watchdog._probes_loop or handoffs.is_responsive(watchdog._task.get_loop())
 
 
-def _first_limit(call: WatchedCall) -> float:
-    """Return the earliest time at which the watchdog may have to act on a call."""
-    now = call.clock()
-    if call.state is not CallState.WORKING or min(call.asked_at, call.unwanted_at) < math.inf:
-        return now
-    late_at = now + call.rules.late_after_s - max(0.0, call.silent_s(now))
-    return min(late_at, call.heartbeat_at + (call.rules.timeout_s or math.inf))
+def _only_waits(call: WatchedCall) -> bool:
+    is_wanted = min(call.asked_at, call.unwanted_at) == math.inf
+    # The silence is negative while a wait for ``stop`` counts as a sign of life.
+    return is_wanted and call.rules.timeout_s is None and call.silent_s(call.clock()) < 0

@@ -16,25 +16,36 @@ from tenure.core.lease_state import RENEW_AT
 
 
 class DirectRenewals:
-    """The sessions that ``client`` renews at this moment. Use it on the I/O thread, while that has no other work.
-
-    Attributes:
-        interval_s: how often ``renew`` must be called, or infinity if it must not be called at all.
-    """
+    """Use this on the I/O thread, while that has no other work."""
 
     def __init__(self, client: RaftBackend, node: LocalNode) -> None:
-        self._batcher = node.server.batcher
-        sessions = [session for session in client.sessions.all() if session.renewing]
-        self._operations = {session: pack(RenewSessionRequest(session).operation(0.0)) for session in sessions}
-        self.interval_s = math.inf
-        # During an outage, the renewals have to fail as usual.
-        if sessions and client.dispatcher.link.leading:
-            self.interval_s = min(session.lease_ms for session in sessions) / 1000 * RENEW_AT
+        self._client = client
+        self._server = node.server
 
-    def renew(self, now: float) -> None:
-        for session, operation in self._operations.items():
-            self._batcher.queue.add(operation, self._batcher._ticket(partial(_read_reply, session, now)))
-        self._batcher.seal()
+    def has_stray_lease(self) -> bool:
+        """Return whether the node has a lease that the client does not hold. Only a poll might notice its expiry."""
+        return self._server.table.lease_count != len(self._client.held.leases)
+
+    def interval_s(self) -> float:
+        """Return how often ``renew`` must be called, or infinity if it must not be called at all."""
+        # During an outage, the renewals have to fail as usual.
+        if not self._client.dispatcher.link.leading:
+            return math.inf
+        return min((_interval_s(each) for each in self._client.sessions.all() if each.renewing), default=math.inf)
+
+    def renew(self, now: float, until: float) -> None:
+        """Renew the sessions that are due by ``until``."""
+        batcher = self._server.batcher
+        for session in self._client.sessions.all():
+            if session.renewing and session.renewed_at + _interval_s(session) <= until:
+                # ``batcher.submit`` would leave a callback on the loop, and the clock cannot move while one is pending.
+                operation = pack(RenewSessionRequest(session).operation(now))
+                batcher.queue.add(operation, batcher._ticket(partial(_read_reply, session, now)))
+        batcher.seal()
+
+
+def _interval_s(session: Session) -> float:
+    return session.lease_ms / 1000 * RENEW_AT
 
 
 def _read_reply(session: Session, now: float, reply: bytes) -> None:
