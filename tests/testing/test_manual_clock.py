@@ -143,6 +143,20 @@ def test_clock_does_not_outrun_the_heartbeats_of_a_task(tenure_fake: FakeCoordin
     asyncio.run(main())
 
 
+def test_event_loop_keeps_running_while_a_failed_leader_pauses(tenure_fake: FakeCoordinator) -> None:
+    async def fail() -> None:
+        raise ValueError
+
+    async def main() -> None:
+        async with tenure.aio.leader(tenure_fake.aio, "failing", pause=HOUR_S)(fail):
+            await asyncio.to_thread(tenure_fake.clock.advance, 1)
+            with spy_on(ManualEnv, "settle") as switches:
+                await asyncio.to_thread(tenure_fake.clock.advance, 100)
+        assert switches.call_count >= 90
+
+    asyncio.run(main())
+
+
 def test_long_lease_is_renewed_no_earlier_in_a_quiet_time(tenure_fake: FakeCoordinator) -> None:
     lease = tenure_fake.acquire("job", lease_time=HOUR_S, auto_extend=True)
     assert lease is not None

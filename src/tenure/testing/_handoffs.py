@@ -37,6 +37,7 @@ POLL_S: Final = 0.002
 # request or call.
 LOOP_ITERATIONS: Final = 20
 # The clock waits for the return or next heartbeat of an overtaken call that has used up this fraction of its time.
+# It never skips a watchdog for longer than this fraction of ``late_after`` either.
 SILENCE_MAX: Final = 0.5
 
 

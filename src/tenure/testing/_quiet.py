@@ -11,7 +11,7 @@ make the clock slow. The beginning and the end of an advance are activity too, a
 postponed.
 
 While polls are postponed, the clock also skips the upkeep that cannot find anything yet. Meanwhile, ``_renewals.py``
-renews each lease within a third of its time.
+renews each session within a third of its time.
 """
 
 from __future__ import annotations
@@ -107,12 +107,14 @@ class Purpose:
 
 
 def _is_resting(watchdog: Watchdog, handoffs: Handoffs) -> bool:
-    """Return whether the watchdog has nothing to find, because no limit is running and its event loop responds.
+    """Return whether the watchdog belongs to a leader that holds its lease and only waits, on a loop that responds.
 
-    A limit that is running may belong to work in real time, whose heartbeats a faster clock would outrun. A supervisor
-    starts such work without telling the clock.
+    Anything else may depend on real time, which a faster clock would outrun: the heartbeats of a call, the pause after
+    a failure, and the calls that a supervisor starts without telling the clock.
     """
-    if watchdog._reporter.kind != "leader" or not all(map(_only_waits, watchdog._calls.copy())):
+    leases = list(watchdog._backend.held.leases.values())
+    is_leading = watchdog._reporter.kind == "leader" and any(watchdog._owns(each.shown) for each in leases)
+    if not is_leading or not all(map(_only_waits, watchdog._calls.copy())):
         return False
     return not watchdog._probes_loop or handoffs.is_responsive(watchdog._task.get_loop())
 
