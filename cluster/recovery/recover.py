@@ -21,12 +21,16 @@ from tenure.cluster.platform.ports import Env
 from tenure.cluster.platform.wakeup import sleep
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.protocol.status import LogEnd, NodeStatus, Report
+from tenure.core.limits import ELECTION_TIMEOUT_S
 from tenure.runtime.errors import AuthenticationError, Indeterminate, Unavailable, UsageError
 from tenure.runtime.text import program
 
 STATUS_TIMEOUT_S: Final = 3.0
-QUORUM_FADES_S: Final = 3.0
-"""A node goes on reporting a quorum for a moment after it was lost, so a refusal waits this long."""
+QUORUM_FADES_S: Final = 5 * ELECTION_TIMEOUT_S
+"""A refusal waits this long, because a lost quorum is still reported for a while.
+
+The leader steps down after two election timeouts, and its followers report a quorum for two more.
+"""
 POLL_S: Final = 0.1
 _NAME: Final = "recover"
 _REPEAT_HINT: Final = "run the same command again"

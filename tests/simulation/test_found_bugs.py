@@ -16,6 +16,7 @@ FOUND = {
     "a process whose old call still runs does not preempt its successor": ("elections", "unstoppable", 23),
     "heartbeats do not hide repeated calls that all fail": ("elections", "failing", 9),
     "a recovery that meets a recycled worker can be repeated": ("group", "platform-recycled", 1000240),
+    "a recovery waits until the followers have missed their leader": ("group", "recovery", 141089163),
     "a slot resumes as soon as a worker's late call has ended": ("elections", "late-errors", 917718276),
     "a key that only one process can serve stays a problem between its hangs": ("elections", "late-errors", 524193410),
     "a handover does not cancel a step that the timeout allows": ("elections", "routine", 270102007),
