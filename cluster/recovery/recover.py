@@ -26,8 +26,8 @@ from tenure.runtime.errors import AuthenticationError, Indeterminate, Unavailabl
 from tenure.runtime.text import program
 
 STATUS_TIMEOUT_S: Final = 3.0
-QUORUM_FADES_S: Final = 5 * ELECTION_TIMEOUT_S
-"""A refusal waits this long, because a lost quorum is still reported for a while.
+QUORUM_FADES_AFTER: Final = 5
+"""A refusal waits for this many election timeouts, because a lost quorum is still reported for a while.
 
 The leader steps down after two election timeouts, and its followers report a quorum for two more.
 """
@@ -91,14 +91,15 @@ class Recovery:
             AuthenticationError: a node refuses the secret or certificate, and its address is not ``ignored``.
             Unavailable: no replica could be asked.
         """
-        until = self._env.clock() + QUORUM_FADES_S
+        began = self._env.clock()
         while True:
             discovered = await explore(self._env, self._connector, "admin", addresses, STATUS_TIMEOUT_S)
             statuses = discovered.answers
             leader = next((status.leader for status in statuses.values() if status.has_quorum), None)
             if leader is None:
                 break
-            if self._env.clock() >= until:
+            election_s = max(ELECTION_TIMEOUT_S, *(status.election_min_ms / 1000 for status in statuses.values()))
+            if self._env.clock() >= began + QUORUM_FADES_AFTER * election_s:
                 raise UsageError(
                     f"the Raft group has a quorum and is led by {leader}, so it needs no recovery",
                     f"see '{program()} status'; nothing was changed",

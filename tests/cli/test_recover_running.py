@@ -85,6 +85,15 @@ def test_one_command_brings_the_applications_back_after_two_voters_are_lost(flee
     assert new_id != old_id
 
 
+@pytest.mark.campaign
+def test_recovery_right_after_the_loss_allows_for_a_long_election_timeout(fleet: Fleet, tmp_path: Path) -> None:
+    addresses = fleet.form(election_timeout=4)
+    await_replicas(fleet, *addresses)
+    survivor = fleet.connect().status().leader
+    fleet.kill(*(each for each in addresses if each != survivor))
+    assert f"starts from     {survivor}\n" in run(tmp_path, f"recover --connect {survivor}")
+
+
 def test_clients_never_return_to_the_old_group(fleet: Fleet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tenure.cluster.client.link.leader_link.ADOPT_AFTER_S", 0.0)
     survivor, *lost = fleet.form()
