@@ -107,7 +107,7 @@ class Purpose:
 
 
 def _is_resting(watchdog: Watchdog, handoffs: Handoffs) -> bool:
-    """Return whether the watchdog belongs to a leader that holds its lease and only waits, on a loop that responds.
+    """Return whether the watchdog's leader only waits, on a loop that responds, and its coordinator has the lease.
 
     Anything else may depend on real time, which a faster clock would outrun: the heartbeats of a call, the pause after
     a failure, and the calls that a supervisor starts without telling the clock.
