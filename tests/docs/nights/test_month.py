@@ -15,6 +15,8 @@ from tests.docs.nights.world import HOUR, World
 
 CUSTOMERS = 100
 NIGHTS = 30
+# A month with outages of an hour takes minutes of CPU time, and shares its core in the campaign.
+CAMPAIGN = [pytest.mark.campaign, pytest.mark.timeout(1200)]
 
 
 class Month:
@@ -144,7 +146,7 @@ class Month:
     ("name", "seed", "outage_s"),
     [
         ("reports", 0, 60.0),
-        *(pytest.param(name, seed, HOUR, marks=pytest.mark.campaign) for name in PROGRAMS for seed in (1, 2)),
+        *(pytest.param(name, seed, HOUR, marks=CAMPAIGN) for name in PROGRAMS for seed in (1, 2)),
     ],
 )
 def test_month_serves_everybody_once_and_pages_nobody(name: str, seed: int, outage_s: float) -> None:
